@@ -28,7 +28,7 @@ use crate::support::{MeshBroker, vault_site::machine_key};
 const LIMIT: Duration = Duration::from_mins(1);
 
 fn node(name: &str) -> Account {
-    Account::Provisioner { node: name.to_owned() }
+    Account::Client { node: name.to_owned() }
 }
 
 /// Creates a bucket as controller.

@@ -26,7 +26,7 @@ use crate::support::MeshBroker;
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 
 fn client() -> Account {
-    Account::Provisioner { node: "web1".to_owned() }
+    Account::Client { node: "web1".to_owned() }
 }
 
 struct Mesh {

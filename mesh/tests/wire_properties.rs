@@ -127,7 +127,7 @@ proptest! {
     #[test]
     fn a_client_may_write_nothing_of_another_machine(mine in names(), other in names(), module in names()) {
         prop_assume!(mine != other);
-        let grant = Account::Provisioner { node: mine }.grant();
+        let grant = Account::Client { node: mine }.grant();
         let theirs = key::module_key(&other, &module).unwrap();
         for bucket in [key::NEEDS, key::APPLIED, key::COLLECT, key::CONFIG, key::ASSIGNMENTS] {
             let subject = key::kv_subject(bucket, &theirs);

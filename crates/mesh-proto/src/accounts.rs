@@ -33,7 +33,7 @@ pub const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIE
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Account {
     /// `provisioner.<node>`: the client, which renders the templates on a machine.
-    Provisioner { node: String },
+    Client { node: String },
     /// `engine.<node>`: writes the files of a machine.
     Engine { node: String },
     /// `toolrunner.<node>`: runs code of modules on a machine.
@@ -75,7 +75,7 @@ impl Account {
     /// The name of the account: one or more tokens of a subject.
     pub fn name(&self) -> String {
         match self {
-            Self::Provisioner { node } => format!("provisioner.{}", esc(node)),
+            Self::Client { node } => format!("provisioner.{}", esc(node)),
             Self::Engine { node } => format!("engine.{}", esc(node)),
             Self::ToolRunner { node } => format!("toolrunner.{}", esc(node)),
             Self::Vault => "mesh-vault".to_owned(),
@@ -99,7 +99,7 @@ impl Account {
 
         let tokens: Vec<&str> = name.split('.').collect();
         match *tokens.as_slice() {
-            ["provisioner", token] => Ok(Self::Provisioner { node: node(token)? }),
+            ["provisioner", token] => Ok(Self::Client { node: node(token)? }),
             ["engine", token] => Ok(Self::Engine { node: node(token)? }),
             ["toolrunner", token] => Ok(Self::ToolRunner { node: node(token)? }),
             ["provider", token, module] if is_bucket_name(module) => {
@@ -115,7 +115,7 @@ impl Account {
     /// The machine that it belongs to.
     pub fn node(&self) -> Option<&str> {
         match self {
-            Self::Provisioner { node }
+            Self::Client { node }
             | Self::Engine { node }
             | Self::ToolRunner { node }
             | Self::Provider { node, .. } => Some(node),
@@ -142,7 +142,7 @@ impl Account {
     /// The permissions of the account. Everything else is denied.
     pub fn grant(&self) -> Grant {
         let mut grant = match self {
-            Self::Provisioner { node } => self.listed_client_grant(&esc(node)),
+            Self::Client { node } => self.listed_client_grant(&esc(node)),
             Self::Engine { node } => self.engine_grant(&esc(node)),
             Self::ToolRunner { node } => Self::tool_runner_grant(&esc(node)),
             Self::Vault => self.vault_grant(),
@@ -288,7 +288,7 @@ impl Account {
     pub fn joined_grant(&self, has_provider: bool) -> Grant {
         let follower = self.follower();
         let Grant { mut publish, mut subscribe } = match self {
-            Self::Provisioner { node } => self.client_grant(&esc(node)),
+            Self::Client { node } => self.client_grant(&esc(node)),
             _ => Grant::publish_only(vec![delete("*", &follower)]),
         };
 
@@ -301,7 +301,7 @@ impl Account {
         publish.extend([key::RENEW.to_owned(), relay::read_subject(self), relay::PROBE.to_owned()]);
 
         subscribe.extend(self.machine_filter().map(|filter| relay::notice_subject(&filter)));
-        if matches!(self, Self::Provisioner { .. }) {
+        if matches!(self, Self::Client { .. }) {
             subscribe.push(relay::notice_subject(&key::kv_subject(key::REGISTRY, ">")));
         }
         subscribe.push(self.inboxes());
@@ -313,7 +313,7 @@ impl Account {
     /// entries, sorted by machine.
     pub fn machine_filter(&self) -> Option<String> {
         match self {
-            Self::Provisioner { node } => Some(format!("{}.{}.>", key::MACHINES, esc(node))),
+            Self::Client { node } => Some(format!("{}.{}.>", key::MACHINES, esc(node))),
             Self::Engine { node } => Some(format!("{}.{}.{}.>", key::MACHINES, esc(node), key::ASSIGNMENTS)),
             _ => None,
         }
@@ -393,7 +393,7 @@ mod tests {
     fn accounts() -> Vec<Account> {
         let node = || "web1.example".to_owned();
         vec![
-            Account::Provisioner { node: node() },
+            Account::Client { node: node() },
             Account::Engine { node: node() },
             Account::ToolRunner { node: node() },
             Account::Vault,
@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn a_client_may_do_what_the_table_says() {
-        let grant = Account::Provisioner { node: "web1.example".to_owned() }.grant();
+        let grant = Account::Client { node: "web1.example".to_owned() }.grant();
         let may = |subject: &str| grant.publish.iter().any(|pattern| matches(pattern, subject));
         for subject in [
             "$JS.API.CONSUMER.CREATE.KV_mesh-config_resolved.provisioner:web1=2Eexample.$KV.mesh-config_resolved.web1=2Eexample.>",

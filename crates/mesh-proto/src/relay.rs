@@ -80,7 +80,7 @@ impl ReadRequest {
 
         // The rest is only for a machine's client: the archives of templates, the registry of where values
         // are stored, and what it has written itself.
-        let Account::Provisioner { node } = account else { return false };
+        let Account::Client { node } = account else { return false };
         if self.stream.strip_prefix("OBJ_") == Some(key::TEMPLATES) {
             // Any archive may be read, but only by an exact subject, without wildcards.
             return is_publishable(&self.filter);

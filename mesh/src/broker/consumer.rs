@@ -260,7 +260,7 @@ fn patient_jetstream(connection: &BrokerConnection) -> jetstream::Context {
 
 /// Whether this is one of the two programs that run on every machine: the client or the engine.
 const fn is_machine(connection: &BrokerConnection) -> bool {
-    matches!(connection.account(), Account::Provisioner { .. } | Account::Engine { .. })
+    matches!(connection.account(), Account::Client { .. } | Account::Engine { .. })
 }
 
 /// The interval of an idle consumer's heartbeats. It is longer for the registry, the bucket that says where

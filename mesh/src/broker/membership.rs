@@ -119,7 +119,7 @@ impl Membership {
         let Some(mut credentials) = credentials.filter(|credentials| credentials.join_jwt.is_some()) else {
             return Ok((BrokerConnection::connect(settings).await?, None));
         };
-        let (Account::Provisioner { node } | Account::Engine { node }) = settings.account.clone() else {
+        let (Account::Client { node } | Account::Engine { node }) = settings.account.clone() else {
             return Ok((BrokerConnection::connect(settings).await?, None));
         };
 

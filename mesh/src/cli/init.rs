@@ -406,7 +406,7 @@ fn upgrade_lines(signed: &SignedAgain) -> String {
         );
     }
     for node in &signed.vault_users {
-        let account = Account::Provisioner { node: node.clone() }.name();
+        let account = Account::Client { node: node.clone() }.name();
         lines.push(format!("  quartermaster-mesh vault register {account} KEY"));
     }
     lines.join("\n") + "\n"

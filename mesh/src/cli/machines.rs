@@ -173,7 +173,7 @@ fn change_accounts(
 
     let node = || node.to_owned();
     let mut accounts = vec![
-        Account::Provisioner { node: node() },
+        Account::Client { node: node() },
         Account::Engine { node: node() },
         Account::ToolRunner { node: node() },
     ];
@@ -200,7 +200,7 @@ fn store_credentials(
     let request = if matches!(command, MachineCommand::Remove(_)) {
         AdminRequest::Delete { name }
     } else {
-        let path = site.path_of(&Account::Provisioner { node: node.to_owned() });
+        let path = site.path_of(&Account::Client { node: node.to_owned() });
         let seed =
             std::fs::read(&path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
         AdminRequest::Set { name, value: SecretValue::new(seed), at_once: true }

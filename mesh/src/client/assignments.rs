@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Digest, Plan, Planned, read_validators};
 use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_proto::{FieldError, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::task::JoinSet;
 
 use super::lookup::Consumers;
@@ -120,11 +120,11 @@ fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assig
 
     if loading.is_some() && *change == Assigned::Loaded {
         state.consumers = loading.take();
-        state.wake_readers(|_, want| matches!(want, Want::Consumers(_)));
+        state.wake_readers(|_, want| matches!(want, NeededValue::Consumers(_)));
     } else if loading.is_none() && !changed.is_empty() {
         state.wake_readers(|module, want| match want {
             // A provision is one service that a provider offers, such as a database.
-            Want::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
+            NeededValue::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
             _ => false,
         });
     }

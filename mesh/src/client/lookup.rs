@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
 
 use super::NodeState;
@@ -19,20 +19,20 @@ use crate::logged::OrLog as _;
 
 impl NodeState {
     /// Returns what is known of a value that a module of this node reads.
-    pub(super) fn find(&self, module: &str, want: &Want) -> ValueState {
+    pub(super) fn find(&self, module: &str, want: &NeededValue) -> ValueState {
         self.try_find(module, want).unwrap_or_else(ValueState::Missing)
     }
 
-    fn try_find(&self, module: &str, want: &Want) -> Result<ValueState, MissingReason> {
+    fn try_find(&self, module: &str, want: &NeededValue) -> Result<ValueState, MissingReason> {
         let refused = |reason| Ok(ValueState::Refused { reason, retry_at: None });
 
         let value = match want {
-            Want::Config(name) => match Json::from_bucket(self.config(module, name)?) {
+            NeededValue::Config(name) => match Json::from_bucket(self.config(module, name)?) {
                 Ok(value) => StoredValue::Json(value),
                 Err(error) => return refused(error.to_string()),
             },
-            Want::Vault(name) => return Ok(self.secrets.get(name)),
-            Want::Bound { provider, provision, local } => {
+            NeededValue::Vault(name) => return Ok(self.secrets.get(name)),
+            NeededValue::Bound { provider, provision, local } => {
                 let key = key::bound_key(&self.node, module, provision, local.as_deref());
                 let key = key.map_err(|_| MissingReason::NotLoaded)?;
                 match Bound::read(self.mirror(Kind::Bound, provider)?.get(&key)?) {
@@ -43,8 +43,8 @@ impl NodeState {
                     }
                 }
             }
-            Want::Collection(name) => self.collection(name)?,
-            Want::Consumers(provision) => {
+            NeededValue::Collection(name) => self.collection(name)?,
+            NeededValue::Consumers(provision) => {
                 let consumers = self.consumers.as_ref().ok_or(MissingReason::NotLoaded)?;
                 StoredValue::Consumers(consumers.of(&self.node, &(module.to_owned(), provision.clone())))
             }

@@ -18,7 +18,7 @@ use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource, VaultSource
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::{Kind, esc, key, unesc};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::lookup::RegistryView;
 use super::{Node, NodeState};
@@ -191,7 +191,7 @@ fn wanted_buckets(node: &Node) -> BTreeSet<Bucket> {
     let providers: BTreeSet<&str> = state
         .wants()
         .filter_map(|want| match want {
-            Want::Bound { provider, .. } => Some(provider.as_str()),
+            NeededValue::Bound { provider, .. } => Some(provider.as_str()),
             _ => None,
         })
         .collect();
@@ -284,21 +284,26 @@ impl NodeState {
                     return;
                 }
 
-                self.wake_reader(&module, |want| matches!(want, Want::Config(wanted) if *wanted == name));
+                self.wake_reader(
+                    &module,
+                    |want| matches!(want, NeededValue::Config(wanted) if *wanted == name),
+                );
                 if was_loaded && self.is_assigned(&module) {
                     self.announcements.insert((module, Some(name)));
                 }
             }
             Kind::Collected => {
                 let Some([_, collection, _]) = key::parts::<3>(key) else { return };
-                self.wake_readers(|_, want| matches!(want, Want::Collection(name) if *name == collection));
+                self.wake_readers(
+                    |_, want| matches!(want, NeededValue::Collection(name) if *name == collection),
+                );
             }
             _ => {
                 // The key of a bound value begins with the node and the module that consumes it.
                 let Some(module) = key.split('.').nth(1).and_then(unesc) else {
                     return;
                 };
-                self.wake_reader(&module, |want| matches!(want, Want::Bound { .. }));
+                self.wake_reader(&module, |want| matches!(want, NeededValue::Bound { .. }));
             }
         }
     }

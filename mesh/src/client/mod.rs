@@ -39,7 +39,7 @@ use quartermaster_mesh_proto::plan::{Digest, Plan, Planned};
 use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::AssignmentScope;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -122,7 +122,7 @@ struct ModuleReader {
     /// Revision of the assignment for which the values are read.
     revision: u64,
     /// The names of the values, such as config values and secrets.
-    wants: BTreeSet<Want>,
+    wants: BTreeSet<NeededValue>,
 }
 
 /// What a module's task shares with the tasks that wake it or ask for its progress.
@@ -211,10 +211,10 @@ struct NodeState {
 
 impl NodeState {
     /// Wakes the modules that read a value for which `is_changed` is true.
-    fn wake_readers(&self, is_changed: impl Fn(&str, &Want) -> bool) {
+    fn wake_readers(&self, is_changed: impl Fn(&str, &NeededValue) -> bool) {
         for (module, reader) in &self.readers {
             match reader.wants.iter().find(|want| is_changed(module, want)) {
-                Some(Want::Collection(_) | Want::Consumers(_)) => reader.signals.list_changed(),
+                Some(NeededValue::Collection(_) | NeededValue::Consumers(_)) => reader.signals.list_changed(),
                 Some(_) => reader.signals.value_changed(),
                 None => {}
             }
@@ -222,7 +222,7 @@ impl NodeState {
     }
 
     /// Wakes a module if it reads a value for which `is_changed` is true.
-    fn wake_reader(&self, module: &str, is_changed: impl Fn(&Want) -> bool) {
+    fn wake_reader(&self, module: &str, is_changed: impl Fn(&NeededValue) -> bool) {
         if let Some(reader) = self.readers.get(module)
             && reader.wants.iter().any(is_changed)
         {
@@ -231,7 +231,7 @@ impl NodeState {
     }
 
     /// Returns the values that a module reads, or `None` if it hasn't processed all their changes yet.
-    fn reconciled_wants(&self, module: &str) -> Option<&BTreeSet<Want>> {
+    fn reconciled_wants(&self, module: &str) -> Option<&BTreeSet<NeededValue>> {
         let ModuleReader { signals, wants, .. } = self.readers.get(module)?;
         let is_up_to_date =
             signals.reconciled.load(Ordering::SeqCst) == signals.changes.load(Ordering::SeqCst);
@@ -249,16 +249,22 @@ impl NodeState {
     }
 
     /// All values that modules read from elsewhere.
-    fn wants(&self) -> impl Iterator<Item = &Want> {
+    fn wants(&self) -> impl Iterator<Item = &NeededValue> {
         self.readers.values().flat_map(|reader| &reader.wants)
     }
 
     /// Adds the credentials of the consumers that a provider reads, which come from the vault.
-    fn with_consumer_credentials(&self, module: &str, wants: &BTreeSet<Want>) -> BTreeSet<Want> {
+    fn with_consumer_credentials(
+        &self,
+        module: &str,
+        wants: &BTreeSet<NeededValue>,
+    ) -> BTreeSet<NeededValue> {
         let mut all = wants.clone();
-        for want in wants.iter().filter(|want| matches!(want, Want::Consumers(_))) {
+        for want in wants.iter().filter(|want| matches!(want, NeededValue::Consumers(_))) {
             if let ValueState::Here(StoredValue::Consumers(consumers)) = self.find(module, want) {
-                all.extend(consumers.iter().filter_map(|consumer| Some(Want::Vault(consumer.pair()?))));
+                all.extend(
+                    consumers.iter().filter_map(|consumer| Some(NeededValue::Vault(consumer.pair()?))),
+                );
             }
         }
         all
@@ -266,7 +272,7 @@ impl NodeState {
 
     /// Sets the values that a module reads for a revision of its assignment. Returns false if nothing
     /// changes.
-    fn set_wants(&mut self, now: Moment, module: &str, revision: u64, wants: BTreeSet<Want>) -> bool {
+    fn set_wants(&mut self, now: Moment, module: &str, revision: u64, wants: BTreeSet<NeededValue>) -> bool {
         let reader = self.readers.entry(module.to_owned()).or_default();
         if reader.revision == revision && reader.wants == wants {
             return false;
@@ -424,8 +430,8 @@ impl Node {
         &self,
         module: &str,
         assigned: &OwnAssignment,
-        wants: &BTreeSet<Want>,
-    ) -> Result<(RegistryView, BTreeMap<Want, ValueState>), MissingPart> {
+        wants: &BTreeSet<NeededValue>,
+    ) -> Result<(RegistryView, BTreeMap<NeededValue, ValueState>), MissingPart> {
         let revision = assigned.revision;
         let now = self.timers.now();
         let mut state = self.state();

@@ -17,7 +17,7 @@ use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use zeroize::Zeroizing;
 
 use super::lookup::{StoredValue, ValueState};
@@ -30,13 +30,15 @@ impl RenderedRevision {
     /// Returns `None` for the manifest of an earlier release, which doesn't tell its age.
     pub(super) fn of(
         manifest: &Manifest,
-        found: &BTreeMap<Want, ValueState>,
+        found: &BTreeMap<NeededValue, ValueState>,
         key: &DigestKey,
     ) -> Option<Self> {
         let mut digests = Zeroizing::new(String::new());
         for (want, state) in found {
-            if let (Want::Vault(SecretName::Own { .. }), ValueState::Here(StoredValue::Secret(value))) =
-                (want, state)
+            if let (
+                NeededValue::Vault(SecretName::Own { .. }),
+                ValueState::Here(StoredValue::Secret(value)),
+            ) = (want, state)
             {
                 digests.push_str(&key.digest(value.as_bytes(), true));
             }
@@ -99,7 +101,7 @@ impl Node {
 
             let groups = assigned.scope.as_ref().and_then(|scope| scope.groups.as_deref());
             for want in state.readers.get(module).into_iter().flat_map(|reader| &reader.wants) {
-                if let Want::Vault(name) = want
+                if let NeededValue::Vault(name) = want
                     && state.secrets.is_outdated(name)
                 {
                     let versions = state.secrets.used_versions(name, groups);

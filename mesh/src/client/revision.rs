@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::revision::{BatchId, MANIFEST, Manifest, SecretCont
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::lookup::ValueState;
 use super::{NodeState, OwnAssignment};
@@ -140,7 +140,7 @@ impl NodeState {
         &self,
         module: &str,
         assigned: &OwnAssignment,
-        found: &mut BTreeMap<Want, ValueState>,
+        found: &mut BTreeMap<NeededValue, ValueState>,
     ) -> Result<(), MissingPart> {
         if !found.keys().any(is_input) {
             return Ok(());
@@ -154,8 +154,10 @@ impl NodeState {
             let is_usable = matches!(state, ValueState::Here(_) | ValueState::Missing(MissingReason::Absent));
 
             match (want, &manifest) {
-                (Want::Config(name), Some(manifest)) => self.select_value(module, name, manifest, state)?,
-                (Want::Vault(name), _) if is_usable => secrets.push(name),
+                (NeededValue::Config(name), Some(manifest)) => {
+                    self.select_value(module, name, manifest, state)?
+                }
+                (NeededValue::Vault(name), _) if is_usable => secrets.push(name),
                 _ => {}
             }
         }
@@ -214,8 +216,8 @@ impl NodeState {
 }
 
 /// Whether a value is part of a revision.
-pub(super) const fn is_input(want: &Want) -> bool {
-    matches!(want, Want::Config(_) | Want::Vault(SecretName::Own { .. }))
+pub(super) const fn is_input(want: &NeededValue) -> bool {
+    matches!(want, NeededValue::Config(_) | NeededValue::Vault(SecretName::Own { .. }))
 }
 
 /// The secrets that were requested again since the last backoff, each with the batch that was wanted.

@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::restore::UsedVersions;
 use quartermaster_mesh_proto::revision::SecretContext;
 use quartermaster_mesh_proto::vault::SecretName;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::sync::mpsc;
 
 use super::lookup::ValueState;
@@ -60,8 +60,8 @@ pub(super) struct Secrets {
 }
 
 /// The secrets among the values that a module reads.
-fn names(wants: &BTreeSet<Want>) -> impl Iterator<Item = &SecretName> {
-    wants.iter().filter_map(|want| if let Want::Vault(name) = want { Some(name) } else { None })
+fn names(wants: &BTreeSet<NeededValue>) -> impl Iterator<Item = &SecretName> {
+    wants.iter().filter_map(|want| if let NeededValue::Vault(name) = want { Some(name) } else { None })
 }
 
 /// The name under which [`Seen`] has the [`SecretContext::source_version`] of a secret for these groups.
@@ -145,8 +145,8 @@ impl Secrets {
         now: Moment,
         module: &str,
         revision: u64,
-        before: &BTreeSet<Want>,
-        after: &BTreeSet<Want>,
+        before: &BTreeSet<NeededValue>,
+        after: &BTreeSet<NeededValue>,
     ) {
         for name in names(before) {
             if let Some(users) = self.users.get_mut(name) {
@@ -271,7 +271,10 @@ impl NodeState {
     fn wake_users(&self, changed: &BTreeSet<SecretName>) {
         let users = changed.iter().filter_map(|name| self.secrets.users.get(name)).flat_map(BTreeMap::keys);
         for module in users {
-            self.wake_reader(module, |want| matches!(want, Want::Vault(name) if changed.contains(name)));
+            self.wake_reader(
+                module,
+                |want| matches!(want, NeededValue::Vault(name) if changed.contains(name)),
+            );
         }
     }
 }
@@ -413,7 +416,7 @@ mod tests {
 
     struct TestSecrets {
         secrets: Secrets,
-        wants: BTreeMap<String, BTreeSet<Want>>,
+        wants: BTreeMap<String, BTreeSet<NeededValue>>,
     }
 
     impl TestSecrets {
@@ -425,7 +428,7 @@ mod tests {
 
         /// The module reads exactly these secrets. Returns the number of requests that this causes.
         fn want(&mut self, module: &str, names: &[&str], revision: u64) -> usize {
-            let after = names.iter().map(|name| Want::Vault(name.parse().unwrap())).collect();
+            let after = names.iter().map(|name| NeededValue::Vault(name.parse().unwrap())).collect();
             let before = self.wants.insert(module.to_owned(), after).unwrap_or_default();
             self.secrets.want(NOW, module, revision, &before, &self.wants[module]);
             self.requests()

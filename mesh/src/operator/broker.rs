@@ -94,8 +94,7 @@ impl MachineRole {
         // built for a plain name that is then replaced.
         const NAME: &str = "MACHINE-NAME";
         let node = NAME.to_owned();
-        let account =
-            if self == Self::Engine { Account::Engine { node } } else { Account::Provisioner { node } };
+        let account = if self == Self::Engine { Account::Engine { node } } else { Account::Client { node } };
 
         let mut grant = account.joined_grant(self == Self::Provider);
         for subject in grant.publish.iter_mut().chain(&mut grant.subscribe) {

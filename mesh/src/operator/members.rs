@@ -82,11 +82,8 @@ impl Operator {
         })?;
 
         if key.is_none() {
-            self.broker
-                .settings
-                .trust
-                .verify(&request, &[self.store.pin], now())
-                .map_err(MeshError::refused)?;
+            let verified = self.broker.settings.trust.verify(&request, &[self.store.pin], now());
+            verified.map_err(|error| MeshError::refused(error.to_string()))?;
         }
 
         // The old keys of a removed machine are revoked too, in case `remove` was interrupted.

@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     fn web1() -> Account {
-        Account::Provisioner { node: "web1.example".to_owned() }
+        Account::Client { node: "web1.example".to_owned() }
     }
 
     fn mode(path: &Path) -> u32 {

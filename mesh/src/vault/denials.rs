@@ -22,7 +22,7 @@ impl Vault {
         let mut announcements = Vec::new();
         for (node, module, plan) in self.assignments.plans() {
             for (reader, name) in self.uses(node, module, plan) {
-                let account = Account::Provisioner { node: reader.to_owned() }.name();
+                let account = Account::Client { node: reader.to_owned() }.name();
                 let name = name.to_string();
                 if self.rules.denies(&account, &name) {
                     announcements.push(Announcement::secret_changed(&account, name, version, now));

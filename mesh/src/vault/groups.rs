@@ -31,7 +31,7 @@ impl Vault {
 
         for (node, module) in moved {
             let Some(plan) = self.assignments.plan(node, module) else { continue };
-            let account = Account::Provisioner { node: node.clone() }.name();
+            let account = Account::Client { node: node.clone() }.name();
 
             for secret in &plan.contents.secrets {
                 let name = format!("own/{module}/{}", secret.name);

@@ -198,7 +198,7 @@ impl Vault {
 
     /// Whether a machine has a key with which it can request secrets.
     pub(super) fn has_joined(&self, node: &str) -> bool {
-        self.store.has(&key_row(&Account::Provisioner { node: node.to_owned() }.name()))
+        self.store.has(&key_row(&Account::Client { node: node.to_owned() }.name()))
     }
 
     /// Registers an account's public key and replaces an earlier one.
@@ -206,7 +206,7 @@ impl Vault {
     /// # Errors
     /// If the account can't request values, or the key can't be stored.
     pub fn register(&mut self, account: &str, key: PublicNkey, now: WallClock) -> Result<(), SecretError> {
-        if !matches!(Account::parse(account), Ok(Account::Provisioner { .. } | Account::Provider { .. })) {
+        if !matches!(Account::parse(account), Ok(Account::Client { .. } | Account::Provider { .. })) {
             return Err(SecretError::Account(account.to_owned()));
         }
 
@@ -271,7 +271,7 @@ impl Vault {
         now: WallClock,
     ) -> Result<Result<(), MemberRefusal>, SecretError> {
         let keys = &member.request.keys;
-        let account = Account::Provisioner { node: keys.node.clone() }.name();
+        let account = Account::Client { node: keys.node.clone() }.name();
         let ephemeral = ephemeral_row(&account);
         let is_current = self.key_of(&account)? == Some(keys.vault);
 
@@ -351,7 +351,7 @@ impl Vault {
     /// Removes the key of an ephemeral machine, and returns the names of its credentials. Other machines are
     /// left alone.
     pub(super) fn forget_machine(&mut self, node: &str, now: WallClock) -> Result<Vec<String>, SecretError> {
-        let account = Account::Provisioner { node: node.to_owned() }.name();
+        let account = Account::Client { node: node.to_owned() }.name();
         if !self.store.has(&ephemeral_row(&account)) {
             return Ok(Vec::new());
         }

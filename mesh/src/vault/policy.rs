@@ -189,7 +189,7 @@ fn assigned(
     account: &Account,
     name: &SecretName,
 ) -> Result<ReadAccess, AccessDenied> {
-    let Account::Provisioner { node } = account else {
+    let Account::Client { node } = account else {
         return Err(AccessDenied::NotAClient(account.name()));
     };
 
@@ -326,7 +326,7 @@ pub(crate) fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -
 /// The requests that a stored value might answer, as account and requested name. [`may_get`] has the last
 /// word.
 fn assigned_requests(assignments: &AssignmentIndex, stored: &SecretName) -> Vec<(Account, SecretName)> {
-    let client_on = |node: &str| Account::Provisioner { node: node.to_owned() };
+    let client_on = |node: &str| Account::Client { node: node.to_owned() };
     let mut requests = Vec::new();
 
     match stored {
@@ -379,13 +379,13 @@ impl Rule {
     /// The accounts that this rule matches, among the machines that have modules.
     fn machines(&self, assignments: &AssignmentIndex) -> Vec<Account> {
         if self.account.contains('*') {
-            let all = assignments.nodes().map(|node| Account::Provisioner { node: node.to_owned() });
+            let all = assignments.nodes().map(|node| Account::Client { node: node.to_owned() });
             return all.filter(|account| wildcard::matches(&self.account, &account.name())).collect();
         }
 
         let has_modules = |node: &str| assignments.assignments.get(node).is_some_and(|own| !own.is_empty());
         match Account::parse(&self.account) {
-            Ok(Account::Provisioner { node }) if has_modules(&node) => vec![Account::Provisioner { node }],
+            Ok(Account::Client { node }) if has_modules(&node) => vec![Account::Client { node }],
             _ => Vec::new(),
         }
     }

@@ -159,7 +159,7 @@ impl Vault {
     pub(super) fn find_lost(&mut self, used: &UsedSecret) -> Result<Option<String>, StorageError> {
         let UsedSecret { node, name, versions } = used;
         let Ok(secret) = name.parse::<SecretName>() else { return Ok(None) };
-        let account = Account::Provisioner { node: node.clone() };
+        let account = Account::Client { node: node.clone() };
         let Ok(access) = may_get(&self.rules, &self.assignments, &account, &secret) else { return Ok(None) };
 
         let record = self.changes_of(module_of(name))?;

@@ -237,7 +237,7 @@ impl Vault {
 
     /// The version of the last change that was announced to a machine for a secret, or [`DENIED`].
     pub(super) fn announced_version(&self, node: &str, name: &str) -> u64 {
-        let account = Account::Provisioner { node: node.to_owned() };
+        let account = Account::Client { node: node.to_owned() };
         let Ok(name) = name.parse::<SecretName>() else { return DENIED };
 
         match may_get(&self.rules, &self.assignments, &account, &name) {

@@ -28,7 +28,7 @@ fn requester(account: &Account) -> Requester {
 }
 
 fn provisioner(node: &str) -> Account {
-    Account::Provisioner { node: node.to_owned() }
+    Account::Client { node: node.to_owned() }
 }
 
 fn provider(node: &str, module: &str) -> Account {

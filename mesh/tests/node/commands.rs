@@ -318,7 +318,7 @@ async fn reports_are_watched() {
     operator.done("init");
     let settings = ConnectionSettings {
         servers: broker.url(),
-        account: Account::Provisioner { node: "web1".to_owned() },
+        account: Account::Client { node: "web1".to_owned() },
         credentials: Some(operator.at("mesh/accounts/provisioner.web1")),
     };
     let client = BrokerConnection::connect_once(settings).await.unwrap();

@@ -63,7 +63,7 @@ async fn a_second_key_waits_and_replaces_the_first_when_it_is_accepted() {
     // Keys that the operator has made are revoked, too.
     fleet.run("machine add db1").await;
     fs::copy(
-        fleet.broker().site.path_of(&Account::Provisioner { node: "db1".to_owned() }),
+        fleet.broker().site.path_of(&Account::Client { node: "db1".to_owned() }),
         fleet.mesh.dir.join("old/provisioner-broker"),
     )
     .unwrap();

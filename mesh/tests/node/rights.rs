@@ -40,8 +40,8 @@ type Refusals = Arc<Mutex<Vec<String>>>;
 fn accounts() -> Vec<Account> {
     let node = |node: &str| node.to_owned();
     vec![
-        Account::Provisioner { node: node("web1.example") },
-        Account::Provisioner { node: node("web2") },
+        Account::Client { node: node("web1.example") },
+        Account::Client { node: node("web2") },
         Account::Engine { node: node("web1.example") },
         Account::Engine { node: node("web2") },
         Account::ToolRunner { node: node("web1.example") },
@@ -164,7 +164,7 @@ async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
     let dir = TempDir::new().unwrap();
     let broker = MeshBroker::start(dir.path(), &accounts());
     initialised(&broker).await;
-    let web2 = Account::Provisioner { node: "web2".to_owned() };
+    let web2 = Account::Client { node: "web2".to_owned() };
     let (client, _) = connect(&broker, &web2).await;
     let (stream, name) = (accounts::kv_stream(key::CONFIG), web2.follower());
     let [own, others, all] =
@@ -190,7 +190,7 @@ async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
     async_nats::jetstream::new(client).create_key_value(before).await.unwrap();
     let controller = initialised(&broker).await;
 
-    let web2 = Account::Provisioner { node: "web2".to_owned() };
+    let web2 = Account::Client { node: "web2".to_owned() };
     let (thief, refused) = connect(&broker, &web2).await;
     let (stream, all) = (accounts::kv_stream(key::ASSIGNMENTS), key::kv_subject(key::ASSIGNMENTS, ">"));
     let own = web2.follower();
@@ -209,7 +209,7 @@ async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
 
     for machine in 0..600 {
         let node = format!("machine{machine}");
-        for account in [Account::Provisioner { node: node.clone() }, Account::Engine { node: node.clone() }] {
+        for account in [Account::Client { node: node.clone() }, Account::Engine { node: node.clone() }] {
             let name = account.follower();
             let made = consumer(controller.client(), &stream, (&name, &all), (&name, &all)).await.unwrap();
             assert!(made["error"].is_null(), "{name}: {made}");

@@ -40,7 +40,7 @@ pub fn machine_key() -> SigningNkey {
 }
 
 pub fn client_account() -> Account {
-    Account::Provisioner { node: "web1".to_owned() }
+    Account::Client { node: "web1".to_owned() }
 }
 
 /// A vault that runs until it is stopped.

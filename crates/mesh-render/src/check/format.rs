@@ -168,14 +168,14 @@ impl ParsedTemplate {
             return Ok(template.join(values.iter().map(|(value, _)| value.written.as_bytes())));
         };
 
-        let filling = RenderContext { format, template, values };
+        let context = RenderContext { format, template, values };
         // This applies `first_refusal`. If a secret's final line break is the cause, it is left out instead.
-        let (at, what) = match filling.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
+        let (at, what) = match context.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
             Ok(text) => return Ok(text),
             Err(refusal) => refusal,
         };
 
-        let Some((found, (value, kind))) = template.placeholders().zip(&filling.values).nth(at) else {
+        let Some((found, (value, kind))) = template.placeholders().zip(&context.values).nth(at) else {
             return Err(self.unreadable(ManagedError::Broken { format: format.as_text_str() }));
         };
         // The usual advice is to add a filter, which is of no use if the value has the right one already.
@@ -211,9 +211,9 @@ impl ParsedTemplate {
             return Ok(());
         }
 
-        let filling =
+        let context =
             RenderContext { format, template: &self.template, values: self.inserted(meanings, &[])? };
-        let text = filling.with_dummy_values(|_| true);
+        let text = context.with_dummy_values(|_| true);
         settings(format, &text).map_err(|error| self.unreadable(error))?;
 
         // A `managed` text is merged into a file that has other keys too. If one value is the whole text,

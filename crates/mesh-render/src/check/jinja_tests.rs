@@ -102,7 +102,8 @@ fn loops_conditions_and_filters_work() {
 fn only_values_without_a_default_are_required() {
     let template = "{{ config.a }}{{ config['b-c'] | default(1) }}{% if false %}{{ config.d.e }}{{ secret.pw }}{% endif %}";
     let Prepared { wants, required, files, .. } = prepared("", template).unwrap();
-    let names = |wants: &BTreeSet<Want>| wants.iter().map(Want::name).collect::<Vec<_>>().join(" ");
+    let names =
+        |wants: &BTreeSet<NeededValue>| wants.iter().map(NeededValue::name).collect::<Vec<_>>().join(" ");
     assert_eq!((names(&wants), names(&required)), ("a b-c d pw".to_owned(), "a d pw".to_owned()));
     assert!(files[0].sensitive);
 }

@@ -2,7 +2,7 @@
 //! at all.
 //!
 //! [`read`] parses the templates of a plan's files and items. [`prepare`] then finds the *meaning* of each
-//! placeholder, which says where its value comes from, and gathers the wants: the values that must be fetched
+//! placeholder, which says where its value comes from, and gathers the values that must be fetched
 //! from outside of the plan.
 //!
 //! An error is *permanent* if waiting for values can't cure it: the plan or a template has to change. A
@@ -26,7 +26,7 @@ use quartermaster_mesh_proto::plan::{
 use quartermaster_mesh_proto::records::Need;
 use quartermaster_mesh_proto::registry::RegistryEntry;
 pub(crate) use resolve::ValueFault;
-pub use resolve::{CheckError, Meaning, Want, binding, provision_of, secret_of};
+pub use resolve::{CheckError, Meaning, NeededValue, binding, provision_of, secret_of};
 
 use self::resolve::{meaning, similar_name};
 use crate::archive::Templates;
@@ -48,7 +48,7 @@ pub enum ContentSource {
     /// A template, with the meanings of its placeholders in order.
     Template(ParsedTemplate, Vec<Meaning>),
     /// A single value, which is the whole content.
-    Value(Want),
+    Value(NeededValue),
 }
 
 #[derive(Debug, Clone)]
@@ -65,9 +65,9 @@ pub struct Prepared {
     pub files: Vec<PreparedFile>,
     pub items: Vec<PreparedItem>,
     /// All values that are needed from elsewhere.
-    pub wants: BTreeSet<Want>,
+    pub wants: BTreeSet<NeededValue>,
     /// Those of them that no template has a default for.
-    pub required: BTreeSet<Want>,
+    pub required: BTreeSet<NeededValue>,
 }
 
 /// Checks a plan with its templates. Fails with the first permanent error.
@@ -83,7 +83,7 @@ pub fn prepare(
     let credentials = plan.contents.provisions.iter().map(|entry| (&entry.path, entry.name.as_ref()));
     for (path, name) in secrets.chain(credentials) {
         let Some(secret) = name.and_then(|name| secret_of(module, node, plan, name)) else { continue };
-        let want = Want::Vault(secret);
+        let want = NeededValue::Vault(secret);
         // Every secret that the plan names is requested, even if no template uses it yet.
         prepared.wants.insert(want.clone());
         prepared.required.insert(want.clone());
@@ -189,7 +189,7 @@ impl ParsedTemplate {
     }
 }
 
-/// Resolves the placeholders of a template, adds their wants to `prepared`, and checks the template's format.
+/// Resolves the placeholders of a template, adds the values that they need to `prepared`, and checks the template's format.
 fn meanings(
     node: &str,
     module: &str,
@@ -201,7 +201,7 @@ fn meanings(
     for placeholder in source.template.placeholders() {
         let meaning = meaning(module, node, plan, placeholder)
             .map_err(|what| source.fault(placeholder, what, similar_name(plan, placeholder)))?;
-        if let Meaning::Want(want) | Meaning::Bound(want, _) = &meaning {
+        if let Meaning::Needed(want) | Meaning::Bound(want, _) = &meaning {
             prepared.wants.insert(want.clone());
             if !placeholder.is_optional {
                 prepared.required.insert(want.clone());

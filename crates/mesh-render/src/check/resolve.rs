@@ -1,7 +1,7 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 //!
 //! The value of `${kind:name}` is either in the plan itself, as a placement value, or must be fetched (a
-//! [`Want`]).
+//! [`NeededValue`]).
 
 use quartermaster_common::suggest::{hint, misspells};
 use quartermaster_kit::text::escape_bounded;
@@ -70,7 +70,7 @@ pub enum ValueFault {
 
 /// A value that is not in the module's plan.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Want {
+pub enum NeededValue {
     Config(String),
     /// A secret or a credential from the vault.
     Vault(SecretName),
@@ -87,7 +87,7 @@ pub enum Want {
     Consumers(String),
 }
 
-impl Want {
+impl NeededValue {
     /// The kind of placeholder that reads this value.
     pub const fn kind(&self) -> Kind {
         match self {
@@ -120,9 +120,9 @@ pub enum Meaning {
     /// A placement value in the plan.
     Placement(Kind, String),
     /// A value from elsewhere.
-    Want(Want),
+    Needed(NeededValue),
     /// The value that a provider serves under this key.
-    Bound(Want, String),
+    Bound(NeededValue, String),
 }
 
 impl Meaning {
@@ -130,7 +130,7 @@ impl Meaning {
     pub(super) const fn kind(&self) -> Kind {
         match self {
             Self::Placement(kind, _) => *kind,
-            Self::Want(want) | Self::Bound(want, _) => want.kind(),
+            Self::Needed(want) | Self::Bound(want, _) => want.kind(),
         }
     }
 }
@@ -147,8 +147,8 @@ pub(super) fn meaning(
 
     Ok(match kind {
         Kind::Dir | Kind::Access | Kind::Port | Kind::Seat | Kind::Machine => Meaning::Placement(kind, name),
-        Kind::Config => Meaning::Want(Want::Config(name)),
-        Kind::Secret => Meaning::Want(Want::Vault(
+        Kind::Config => Meaning::Needed(NeededValue::Config(name)),
+        Kind::Secret => Meaning::Needed(NeededValue::Vault(
             secret_of(module, node, plan, &name).ok_or("the module's plan does not list this secret")?,
         )),
         // The last three are older spellings for collections.
@@ -157,13 +157,15 @@ pub(super) fn meaning(
             if !plan.contents.collections.iter().any(|entry| entry.collection == collection) {
                 return Err("the module's plan does not list this collection");
             }
-            Meaning::Want(Want::Collection(collection))
+            Meaning::Needed(NeededValue::Collection(collection))
         }
-        Kind::Consumers if plan.contents.provides.contains(&name) => Meaning::Want(Want::Consumers(name)),
+        Kind::Consumers if plan.contents.provides.contains(&name) => {
+            Meaning::Needed(NeededValue::Consumers(name))
+        }
         Kind::Consumers => return Err("the module's plan does not list this service in `provides`"),
         Kind::Bound => {
             let (entry, key) = provision_of(plan, &name)?;
-            let want = Want::Bound {
+            let want = NeededValue::Bound {
                 provider: entry.provider.clone(),
                 provision: entry.provision.clone(),
                 local: entry.local.clone(),

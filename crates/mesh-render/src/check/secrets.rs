@@ -52,15 +52,15 @@ enum Reading {
 }
 
 /// The index of the first secret that would be read as something else.
-pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<usize> {
+pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<usize> {
     // With the filter `raw`, the author says that the secret is meant as syntax.
     let is_secret = |at: usize| {
-        filling
+        context
             .values
             .get(at)
             .is_some_and(|(value, kind)| *kind == Kind::Secret && value.filter != Some(ValueFilter::Raw))
     };
-    let secrets: BTreeMap<usize, &Inserted> = filling
+    let secrets: BTreeMap<usize, &Inserted> = context
         .values
         .iter()
         .enumerate()
@@ -68,16 +68,16 @@ pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<u
         .map(|(at, (value, _))| (at, value))
         .collect();
     // A block is lines of unknown syntax, so nothing says how its program reads them.
-    if secrets.is_empty() || filling.format == Format::Block {
+    if secrets.is_empty() || context.format == Format::Block {
         return None;
     }
 
-    let read = |text: &[u8]| match filling.format {
+    let read = |text: &[u8]| match context.format {
         Format::Ini => guessed_settings(text),
         format => vec![(format, settings(format, text).unwrap_or_default())],
     };
-    let expected = read(&filling.with_dummy_values(is_secret));
-    let found = read(&filling.text());
+    let expected = read(&context.with_dummy_values(is_secret));
+    let found = read(&context.text());
 
     let mut readings: BTreeMap<usize, Vec<(Format, Reading)>> = BTreeMap::new();
     for (format, expected) in &expected {

@@ -76,7 +76,7 @@ fn every_secret_that_the_plan_names_is_asked_for() {
         .wants
         .iter()
         .map(|want| match want {
-            Want::Vault(name) => name.to_string(),
+            NeededValue::Vault(name) => name.to_string(),
             other => panic!("{other:?}"),
         })
         .collect();

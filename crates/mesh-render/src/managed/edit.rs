@@ -21,14 +21,14 @@ const ROUNDS: usize = 4;
 
 /// A node with the text that it is in.
 #[derive(Clone, Copy)]
-pub(super) struct Placed<'a> {
+pub(super) struct NodeInText<'a> {
     pub text: &'a str,
     pub node: &'a TextNode,
     /// From the root to the node's own parent.
     pub parents: &'a [&'a TextNode],
 }
 
-impl<'a> Placed<'a> {
+impl<'a> NodeInText<'a> {
     pub(super) fn value(&self) -> &'a str {
         self.text.span(self.node.value.clone())
     }
@@ -68,7 +68,7 @@ pub(super) trait Syntax {
     }
 
     /// True for a map that counts as one value.
-    fn is_whole(&self, _map: Placed<'_>) -> bool {
+    fn is_whole(&self, _map: NodeInText<'_>) -> bool {
         false
     }
 
@@ -77,25 +77,25 @@ pub(super) trait Syntax {
         false
     }
 
-    fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+    fn is_same(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
         old.node.means(new.node)
     }
 
     /// Adds `new`, with all below it, to a map.
-    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited;
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited;
 
     /// `taken` is the key's text before the engine first changed it.
-    fn replace(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> Edited;
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> Edited;
 
     /// What `restore` needs to give this key back.
-    fn old_text(&self, old: Placed<'_>) -> OldText;
+    fn old_text(&self, old: NodeInText<'_>) -> OldText;
 
-    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited;
+    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited;
 
-    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit>;
+    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit>;
 
     /// True if a map that the engine created has nothing of others in it.
-    fn is_unused(&self, map: Placed<'_>) -> bool {
+    fn is_unused(&self, map: NodeInText<'_>) -> bool {
         map.node.is_vacant()
     }
 }
@@ -112,12 +112,12 @@ fn follow<'n>(syntax: &dyn Syntax, root: &'n TextNode, path: &[String]) -> Vec<&
 }
 
 /// The node at the end of `path`, if [`follow`] got that far.
-fn placed<'a>(text: &'a str, nodes: &'a [&'a TextNode], path: &[String]) -> Option<Placed<'a>> {
+fn placed<'a>(text: &'a str, nodes: &'a [&'a TextNode], path: &[String]) -> Option<NodeInText<'a>> {
     let (node, parents) = nodes.split_last()?;
     if parents.len() != path.len() {
         return None;
     }
-    Some(Placed { text, node, parents })
+    Some(NodeInText { text, node, parents })
 }
 
 fn has_below(keys: &Keys, path: &[String]) -> bool {
@@ -143,7 +143,7 @@ pub(super) fn merge(
     before: &FileClaims,
 ) -> Result<(String, FileClaims), ManagedError> {
     let wanted = syntax.read(MergeInput::Fragment, fragment)?;
-    let wanted = Placed { text: fragment, node: &wanted, parents: &[] };
+    let wanted = NodeInText { text: fragment, node: &wanted, parents: &[] };
     let first = syntax.read(MergeInput::Target, target)?;
     if !wanted.node.is_map() || !(first.is_map() || first.is_vacant()) {
         let text = if wanted.node.is_map() { MergeInput::Target } else { MergeInput::Fragment };
@@ -167,7 +167,7 @@ pub(super) fn merge(
     loop {
         let node = root.as_ref().unwrap_or(&first);
         if stale.is_empty() {
-            merging.merge_map(Placed { text: &text, node, parents: &[] }, wanted, &mut Vec::new())?;
+            merging.merge_map(NodeInText { text: &text, node, parents: &[] }, wanted, &mut Vec::new())?;
             if merging.edits.is_empty() {
                 break;
             }
@@ -209,12 +209,12 @@ impl<'a> Merging<'a> {
         Self { syntax, before: claims.keys.clone(), claims, edited: Keys::new(), edits: SpanEdits::default() }
     }
 
-    fn is_branch(&self, node: Placed<'_>) -> bool {
+    fn is_branch(&self, node: NodeInText<'_>) -> bool {
         node.node.is_map() && (node.parents.is_empty() || !self.syntax.is_whole(node))
     }
 
     /// The engine's keys that the fragment no longer has, or has as another kind.
-    fn stale(&self, wanted: Placed<'_>) -> Keys {
+    fn stale(&self, wanted: NodeInText<'_>) -> Keys {
         let is_stale = |path: &&Vec<String>| {
             let nodes = follow(self.syntax, wanted.node, path);
             let Some(new) = placed(wanted.text, &nodes, path) else { return true };
@@ -264,14 +264,14 @@ impl<'a> Merging<'a> {
     }
 
     /// Whether the key can be given back without losing what others have put below it.
-    fn is_only_ours(&self, ours: Placed<'_>, path: &[String]) -> bool {
+    fn is_only_ours(&self, ours: NodeInText<'_>, path: &[String]) -> bool {
         let is_container = has_below(&self.before, path)
             || (self.is_branch(ours) && !self.claims.taken.wholes.contains(path));
         !is_container || self.syntax.is_unused(ours)
     }
 
     /// Claims a key of the file, and keeps its text unless it is the engine's own.
-    fn take(&mut self, old: Placed<'_>, path: &[String]) {
+    fn take(&mut self, old: NodeInText<'_>, path: &[String]) {
         // A claimed key without claims below it was written as a whole, such as `a = {b = 1}` in TOML. A
         // program may since have saved it with a line for each member. Those members are still the engine's
         // own, so they have no old text to give back.
@@ -287,21 +287,21 @@ impl<'a> Merging<'a> {
 
     /// Remembers a claimed map that is one value, so that `is_only_ours` doesn't later take its members for
     /// those of others.
-    fn note_whole(&mut self, new: Placed<'_>, path: &[String]) {
+    fn note_whole(&mut self, new: NodeInText<'_>, path: &[String]) {
         if new.node.is_map() && !self.is_branch(new) && self.claims.keys.contains(path) {
             self.claims.taken.wholes.insert(path.to_vec());
         }
     }
 
     /// Claims a key that is added, with all below it.
-    fn claim(&mut self, new: Placed<'_>, path: &mut Vec<String>) {
+    fn claim(&mut self, new: NodeInText<'_>, path: &mut Vec<String>) {
         self.claims.keys.insert(path.clone());
         self.note_whole(new, path);
         if self.is_branch(new) {
             let parents = [new.parents, &[new.node]].concat();
             for node in new.node.members() {
                 path.push(node.name.clone());
-                self.claim(Placed { node, parents: &parents, ..new }, path);
+                self.claim(NodeInText { node, parents: &parents, ..new }, path);
                 path.pop();
             }
         }
@@ -309,8 +309,8 @@ impl<'a> Merging<'a> {
 
     fn merge_map(
         &mut self,
-        old: Placed<'_>,
-        new: Placed<'_>,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
         path: &mut Vec<String>,
     ) -> Result<(), ManagedError> {
         // An empty value such as `{}` has no member to add others after, so it is replaced.
@@ -328,7 +328,7 @@ impl<'a> Merging<'a> {
         let new_parents = [new.parents, &[new.node]].concat();
         let mut seen = BTreeSet::new();
         for node in new.node.members() {
-            let new = Placed { node, parents: &new_parents, ..new };
+            let new = NodeInText { node, parents: &new_parents, ..new };
             if !seen.insert(&node.id) {
                 return Err(ManagedError::Doubled { text: MergeInput::Fragment, line: new.line() });
             }
@@ -343,7 +343,7 @@ impl<'a> Merging<'a> {
                     });
                 }
                 (Some(node), None) => {
-                    let existing = Placed { node, parents: &old_parents, ..old };
+                    let existing = NodeInText { node, parents: &old_parents, ..old };
                     self.merge_key(existing, new, path)?;
                 }
                 (None, None) => {
@@ -366,8 +366,8 @@ impl<'a> Merging<'a> {
     /// Merges a key that both the target and the fragment have.
     fn merge_key(
         &mut self,
-        old: Placed<'_>,
-        new: Placed<'_>,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
         path: &mut Vec<String>,
     ) -> Result<(), ManagedError> {
         let other_kind = || ManagedError::OtherKind { line: old.line() };

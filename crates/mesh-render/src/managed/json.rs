@@ -5,7 +5,7 @@
 use quartermaster_kit::json::members;
 use serde_json::value::RawValue;
 
-use super::edit::{Edited, Placed, Syntax};
+use super::edit::{Edited, NodeInText, Syntax};
 use super::node::{NodeBody, TextNode, TextReader};
 use super::text::{SpanEdit, Spans as _, reindent};
 use super::{ManagedError, MergeInput, OldText};
@@ -54,7 +54,7 @@ struct JsonLayout<'a> {
 
 impl<'a> JsonLayout<'a> {
     /// Takes the layout from the nearest object that has a member.
-    fn of(at: Placed<'a>) -> Self {
+    fn of(at: NodeInText<'a>) -> Self {
         let mut maps = at.parents.iter().copied().chain([at.node]).rev();
         let Some((map, last)) = maps.find_map(|map| Some((map, map.members().last()?))) else {
             return Self { step: Some("  "), colon: ": " };
@@ -71,7 +71,7 @@ impl<'a> JsonLayout<'a> {
     }
 
     /// Writes an object in this layout. Other values keep the template's text, and are only indented anew.
-    fn value(&self, new: Placed<'_>, indentation: &str) -> String {
+    fn value(&self, new: NodeInText<'_>, indentation: &str) -> String {
         if new.node.members().is_empty() {
             return reindent(new.value(), new.text.indentation(new.node.value.start).len(), indentation);
         }
@@ -85,7 +85,7 @@ impl<'a> JsonLayout<'a> {
         }
     }
 
-    fn member(&self, new: Placed<'_>, indentation: &str) -> String {
+    fn member(&self, new: NodeInText<'_>, indentation: &str) -> String {
         [new.key(), self.colon, &self.value(new, indentation)].concat()
     }
 }
@@ -110,12 +110,12 @@ impl Syntax for JsonSyntax {
         node(&mut TextReader::new(whose, self.name(), text), raw, 0)
     }
 
-    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
         let last = map.node.members().last().map_or(0, |last| last.key.start);
         Ok(map.node.add_inline(map.text, &JsonLayout::of(map).member(new, map.text.indentation(last))))
     }
 
-    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
         let layout = JsonLayout::of(old);
         let is_empty_file = old.value().trim_ascii().is_empty();
         let value = if is_empty_file {
@@ -126,12 +126,12 @@ impl Syntax for JsonSyntax {
         Ok(vec![SpanEdit::replace(old.node.value.clone(), value)])
     }
 
-    fn old_text(&self, old: Placed<'_>) -> OldText {
+    fn old_text(&self, old: NodeInText<'_>) -> OldText {
         // Other formats save several numbered pieces. JSON needs only one, and ignores its number.
         vec![(0, old.value().to_owned())]
     }
 
-    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
         // A blank old text means that the whole file was empty.
         let range = |text: &str| {
             if text.trim_ascii().is_empty() { 0..ours.text.len() } else { ours.node.value.clone() }
@@ -139,7 +139,7 @@ impl Syntax for JsonSyntax {
         Ok(old.iter().map(|(_, text)| SpanEdit::restore(range(text), text)).collect())
     }
 
-    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
         ours.inline_parent().map(|parent| parent.remove_inline(ours.node)).into_iter().collect()
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use toml_edit::{Document, Item, Key, Table, TableLike, Value};
 
-use super::edit::{Edited, Placed, Syntax};
+use super::edit::{Edited, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{SpanEdit, Spans as _};
 use super::{ManagedError, MergeInput, OldText};
@@ -147,7 +147,7 @@ fn dotted<'n>(nodes: impl IntoIterator<Item = &'n TextNode>) -> String {
 }
 
 /// Any value, written as it may stand after `=`.
-fn inline(new: Placed<'_>) -> String {
+fn inline(new: NodeInText<'_>) -> String {
     let item = |node: &TextNode| inline(new.at(node));
     let nodes = new.node.children().iter();
     match new.node.body {
@@ -160,12 +160,12 @@ fn inline(new: Placed<'_>) -> String {
     }
 }
 
-fn joined_pieces(new: Placed<'_>) -> String {
+fn joined_pieces(new: NodeInText<'_>) -> String {
     new.node.pieces.iter().map(|piece| new.text.span(piece.clone())).collect::<Vec<_>>().join("\n")
 }
 
 /// Appends a table, or an array of them, with all below it.
-fn append(end: usize, new: Placed<'_>, path: &str, edits: &mut Vec<SpanEdit>) {
+fn append(end: usize, new: NodeInText<'_>, path: &str, edits: &mut Vec<SpanEdit>) {
     if !new.node.is_map() {
         edits.push(SpanEdit::paragraph(end, joined_pieces(new)));
         return;
@@ -228,11 +228,11 @@ impl Syntax for TomlSyntax {
     }
 
     /// A table in braces counts as one value, and isn't merged key by key.
-    fn is_whole(&self, map: Placed<'_>) -> bool {
+    fn is_whole(&self, map: NodeInText<'_>) -> bool {
         map.node.form == NodeForm::Inline
     }
 
-    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
         let tables = [map.parents, &[map.node]].concat();
         let path = dotted(tables.iter().skip(1).copied());
         // TOML doesn't allow a table in braces to be extended from outside, so the key goes into the braces.
@@ -255,7 +255,7 @@ impl Syntax for TomlSyntax {
         Ok(edits)
     }
 
-    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
         if old.node.form == NodeForm::Inline {
             return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
         }
@@ -275,7 +275,7 @@ impl Syntax for TomlSyntax {
         Ok(others.chain([SpanEdit::replace(first, joined_pieces(new))]).collect())
     }
 
-    fn old_text(&self, old: Placed<'_>) -> OldText {
+    fn old_text(&self, old: NodeInText<'_>) -> OldText {
         if old.node.form == NodeForm::Inline {
             return vec![(VALUE, old.value().to_owned())];
         }
@@ -287,7 +287,7 @@ impl Syntax for TomlSyntax {
 
     /// Puts the saved text where ours is, if ours is of the same kind: a value, or an array of tables.
     /// Otherwise ours is removed, and a value returns to its table, while blocks go to the end of the file.
-    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
         let mut pieces = ours.node.pieces.iter().cloned();
         let texts = || old.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(ours.text.ending());
 
@@ -305,8 +305,8 @@ impl Syntax for TomlSyntax {
         Ok(self.remove(ours).into_iter().chain([new]).collect())
     }
 
-    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
-        let Placed { text, node, .. } = ours;
+    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
+        let NodeInText { text, node, .. } = ours;
         match (ours.inline_parent(), node.form) {
             (Some(parent), _) => vec![parent.remove_inline(node)],
             (None, NodeForm::Inline) => vec![SpanEdit::remove(text.lines_of(node.entry()))],
@@ -319,7 +319,7 @@ impl Syntax for TomlSyntax {
         }
     }
 
-    fn is_unused(&self, map: Placed<'_>) -> bool {
+    fn is_unused(&self, map: NodeInText<'_>) -> bool {
         map.node.is_map() && own_values(map.node).next().is_none()
     }
 }

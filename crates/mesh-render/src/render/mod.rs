@@ -1,7 +1,7 @@
 //! Renders files and collection items with values, and determines which ones are missing or refused. Machines and
 //! previews both use this; they differ only in where their values come from.
 //!
-//! The caller looks up each [`Want`], and puts the results into [`Values`]. It calls `complete` to learn
+//! The caller looks up each [`NeededValue`], and puts the results into [`Values`]. It calls `complete` to learn
 //! whether anything is missing, and only then `render` for each file.
 
 mod consumers;
@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::vault::SecretName;
 
 pub use self::consumers::Consumers;
 pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
-use crate::check::{CheckError, ContentSource, Meaning, ParsedTemplate, Prepared, ValueFault, Want};
+use crate::check::{CheckError, ContentSource, Meaning, NeededValue, ParsedTemplate, Prepared, ValueFault};
 use crate::template::{Placeholder, Value};
 
 /// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
@@ -44,7 +44,7 @@ pub enum Incomplete {
 pub struct Values<'a> {
     pub plan: &'a Plan,
     pub registry: RegistryView,
-    pub found: BTreeMap<Want, ValueState>,
+    pub found: BTreeMap<NeededValue, ValueState>,
 }
 
 /// What prevents files from being rendered.
@@ -107,7 +107,7 @@ impl Values<'_> {
         let mut gap = Gap::default();
         if let ContentSource::Template(_, meanings) = rendered {
             for meaning in meanings {
-                if let Meaning::Want(want) | Meaning::Bound(want, _) = meaning {
+                if let Meaning::Needed(want) | Meaning::Bound(want, _) = meaning {
                     self.check(want, &mut gap);
                 }
             }
@@ -130,7 +130,7 @@ impl Values<'_> {
                     Some(ValueState::Here(StoredValue::Bound(served))) => served.get(key).is_none(),
                     _ => false,
                 },
-                Meaning::Want(_) => false,
+                Meaning::Needed(_) => false,
             };
             if is_missing && !placeholder.is_optional {
                 gap.miss(&placeholder.kind, &placeholder.name, MissingReason::Absent);
@@ -150,7 +150,7 @@ impl Values<'_> {
         false
     }
 
-    fn check(&self, want: &Want, gap: &mut Gap) {
+    fn check(&self, want: &NeededValue, gap: &mut Gap) {
         if !self.check_registry(want.kind(), gap) {
             return;
         }
@@ -161,7 +161,7 @@ impl Values<'_> {
             None => gap.miss(kind, &name, MissingReason::NotLoaded),
             Some(ValueState::Missing(why)) => gap.miss(kind, &name, *why),
             Some(ValueState::Refused { reason, retry_at }) => {
-                let whose = if matches!(want, Want::Vault(_)) { "the vault" } else { "the provider" };
+                let whose = if matches!(want, NeededValue::Vault(_)) { "the vault" } else { "the provider" };
                 gap.refuse(format!("{kind} {name}: {whose} refused: {reason}"), *retry_at);
             }
             Some(ValueState::Unproven(reason)) => gap.refuse(format!("{kind} {name}: {reason}"), None),
@@ -177,7 +177,7 @@ impl Values<'_> {
     /// working consumer. That includes `Unproven`, where the vault can't verify this machine at all.
     fn check_credentials(&self, provision: &str, consumers: &[ConsumerRef], gap: &mut Gap) {
         for name in consumers.iter().filter_map(ConsumerRef::pair) {
-            match self.found.get(&Want::Vault(name)) {
+            match self.found.get(&NeededValue::Vault(name)) {
                 None => gap.miss("consumers", provision, MissingReason::NotLoaded),
                 Some(ValueState::Missing(why)) if *why != MissingReason::Absent => {
                     gap.miss("consumers", provision, *why);
@@ -189,8 +189,8 @@ impl Values<'_> {
     }
 
     /// Returns the name of a value as it is written in the template or plan.
-    fn name(&self, want: &Want) -> String {
-        if let Want::Vault(SecretName::Provision(binding)) = want {
+    fn name(&self, want: &NeededValue) -> String {
+        if let NeededValue::Vault(SecretName::Provision(binding)) = want {
             let entry = self.plan.contents.provisions.iter().find(|entry| {
                 entry.provider == binding.provider
                     && entry.provision == binding.provision
@@ -257,7 +257,7 @@ impl Values<'_> {
             Meaning::Placement(kind, name) => {
                 return stored(self.plan.placement.get(kind).and_then(|values| values.get(name)));
             }
-            Meaning::Want(want) => (want, ""),
+            Meaning::Needed(want) => (want, ""),
             Meaning::Bound(want, key) => (want, key.as_str()),
         };
 
@@ -275,14 +275,14 @@ impl Values<'_> {
         }
     }
 
-    fn collected(&self, want: &Want) -> Option<&CollectionPlan> {
-        let Want::Collection(name) = want else { return None };
+    fn collected(&self, want: &NeededValue) -> Option<&CollectionPlan> {
+        let NeededValue::Collection(name) = want else { return None };
         self.plan.contents.collections.iter().find(|plan| plan.collection == *name)
     }
 
     /// Returns the credential of a consumer, or the reason why the consumer is left out of the list.
     fn credential(&self, name: SecretName) -> Result<&str, String> {
-        match self.found.get(&Want::Vault(name)) {
+        match self.found.get(&NeededValue::Vault(name)) {
             Some(ValueState::Here(StoredValue::Secret(value))) => std::str::from_utf8(value.as_bytes())
                 .map_err(|_| {
                     "the consumer's credential is not UTF-8 \

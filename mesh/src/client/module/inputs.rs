@@ -9,7 +9,7 @@ use std::time::Duration;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::restore::DECLARATION;
 use quartermaster_mesh_proto::revision::{Manifest, REVISION};
-use quartermaster_mesh_render::check::{Prepared, Want};
+use quartermaster_mesh_render::check::{NeededValue, Prepared};
 use quartermaster_mesh_render::render::Values;
 
 use super::{Blocked, Module};
@@ -28,8 +28,8 @@ impl Module {
     pub(super) async fn whole_revision(
         &mut self,
         assigned: &OwnAssignment,
-        wants: &BTreeSet<Want>,
-    ) -> (RegistryView, BTreeMap<Want, ValueState>) {
+        wants: &BTreeSet<NeededValue>,
+    ) -> (RegistryView, BTreeMap<NeededValue, ValueState>) {
         let began = self.node.timers.now().mono;
         let mut retry_at = began + RetryDelays::NO_ANSWER.delay(0);
         let mut retries = 0_u32;
@@ -106,7 +106,7 @@ impl Module {
 
     /// The manifest, if the module reads a config value or a secret of its own. Other values are not part of
     /// a revision.
-    fn manifest(&self, assigned: &OwnAssignment, wants: &BTreeSet<Want>) -> Option<Manifest> {
+    fn manifest(&self, assigned: &OwnAssignment, wants: &BTreeSet<NeededValue>) -> Option<Manifest> {
         if !wants.iter().any(is_input) {
             return None;
         }

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::records::CollectionItem;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::Manifest;
 use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_render::check::{Prepared, Want};
+use quartermaster_mesh_render::check::{NeededValue, Prepared};
 use quartermaster_mesh_render::render::{Incomplete, Values};
 
 use super::Module;
@@ -80,7 +80,8 @@ impl Module {
         }
 
         for (want, value) in &mut values.found {
-            let (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value) else {
+            let (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value)
+            else {
                 continue;
             };
 

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::Module;
 use crate::broker::seen::{InputHistory, RenderedInputs};
@@ -79,10 +79,11 @@ impl Module {
     pub(super) fn inputs_of(
         &self,
         assigned: &OwnAssignment,
-        found: &BTreeMap<Want, ValueState>,
+        found: &BTreeMap<NeededValue, ValueState>,
     ) -> Option<RenderedInputs> {
-        let can_be_undone =
-            |want: &Want| matches!(want, Want::Vault(SecretName::Own { .. }) | Want::Collection(_));
+        let can_be_undone = |want: &NeededValue| {
+            matches!(want, NeededValue::Vault(SecretName::Own { .. }) | NeededValue::Collection(_))
+        };
         if !found.keys().any(can_be_undone) {
             return None;
         }
@@ -93,12 +94,12 @@ impl Module {
         let mut others = vec![Some(TextId::from(&assigned.digest))];
         for (want, state) in found {
             match (want, state) {
-                (Want::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
+                (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
                     secrets.insert(name.to_string(), digest_of(key, value));
                 }
                 // The rollback of a secret's first value leads back to its absence.
-                (Want::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
-                (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
+                (NeededValue::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
+                (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
                     // Its own items follow from its other inputs.
                     for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
                         contributions.entry(module.clone()).or_default().push((name, text));
@@ -132,10 +133,10 @@ impl Module {
     pub(super) fn note_absent_secrets(
         &mut self,
         assigned: &OwnAssignment,
-        found: &BTreeMap<Want, ValueState>,
+        found: &BTreeMap<NeededValue, ValueState>,
     ) {
-        let is_absent = |(want, state): (&Want, &ValueState)| {
-            matches!(want, Want::Vault(SecretName::Own { .. }))
+        let is_absent = |(want, state): (&NeededValue, &ValueState)| {
+            matches!(want, NeededValue::Vault(SecretName::Own { .. }))
                 && *state == ValueState::Missing(MissingReason::Absent)
         };
 

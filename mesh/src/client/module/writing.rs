@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
-use quartermaster_mesh_render::check::{ContentSource, Meaning, PreparedFile, Want};
+use quartermaster_mesh_render::check::{ContentSource, Meaning, NeededValue, PreparedFile};
 
 use super::Blocked;
 use crate::client::engine::EngineReply;
@@ -37,12 +37,14 @@ pub(super) struct RenderedContent {
 
 impl RenderedContent {
     pub(super) fn new(file: &PreparedFile, content: Vec<u8>) -> Self {
-        let name = |want: &Want| if let Want::Vault(name) = want { Some(name.to_string()) } else { None };
+        let name = |want: &NeededValue| {
+            if let NeededValue::Vault(name) = want { Some(name.to_string()) } else { None }
+        };
         let secrets: BTreeSet<_> = match &file.rendered {
             ContentSource::Value(want) => name(want).into_iter().collect(),
             ContentSource::Template(_, meanings) => meanings
                 .iter()
-                .filter_map(|meaning| if let Meaning::Want(want) = meaning { name(want) } else { None })
+                .filter_map(|meaning| if let Meaning::Needed(want) = meaning { name(want) } else { None })
                 .collect(),
         };
         Self { path: file.path.clone(), content, sensitive: file.sensitive, secrets: Vec::from_iter(secrets) }

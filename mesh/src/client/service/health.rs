@@ -21,7 +21,7 @@ use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ModuleHeal
 use quartermaster_mesh_proto::status_poll::Cause;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::time::Instant;
 
 use super::programs::{observe, planned_programs};
@@ -180,7 +180,8 @@ fn collectors<'a>(state: &'a NodeState, module: &str, with_unchanged: bool) -> V
         collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
     }
 
-    let is_collected = |want: &Want| matches!(want, Want::Collection(name) if collections.contains(name));
+    let is_collected =
+        |want: &NeededValue| matches!(want, NeededValue::Collection(name) if collections.contains(name));
     let readers = state.readers.iter().filter(|(_, reader)| reader.wants.iter().any(is_collected));
     readers.map(|(other, _)| other.as_str()).filter(|other| *other != module).collect()
 }
@@ -230,7 +231,7 @@ fn has_current_items(node: &Node, state: &NodeState, module: &str) -> bool {
     let mut wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
 
     wants.all(|want| {
-        let Want::Collection(name) = want else { return true };
+        let NeededValue::Collection(name) = want else { return true };
         let ValueState::Here(StoredValue::Items(texts)) = state.find(module, want) else { return true };
         node.records().is_current(name, &texts)
     })
@@ -273,7 +274,7 @@ pub(in crate::client) fn health(
         }
         ExpectedInput::Secret { name, version } => {
             let Ok(secret) = name.parse::<SecretName>() else { return true };
-            let is_used = reader.wants.contains(&Want::Vault(secret.clone()));
+            let is_used = reader.wants.contains(&NeededValue::Vault(secret.clone()));
             // A deletion can leave the machine without a value.
             let is_absent = state.secrets.get(&secret) == ValueState::Missing(MissingReason::Absent);
             let answered =

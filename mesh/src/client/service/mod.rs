@@ -272,7 +272,7 @@ async fn prepare(
     let cache = Cache::open(settings.state.join("templates"))?;
     let seen = Seen::open(seen);
 
-    let account = Account::Provisioner { node: settings.node.clone() };
+    let account = Account::Client { node: settings.node.clone() };
     let mut tasks = Tasks::default();
     let connection = ConnectionSettings {
         servers: settings.servers.clone(),

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::report::Outcome;
 use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, TextId};
 use quartermaster_mesh_proto::status_poll::{Cause, RecheckReply, StatusPollReply};
 use quartermaster_mesh_proto::version::ProgramVersion;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::health::judge;
 use super::programs::planned_programs;
@@ -112,8 +112,8 @@ fn problem_of_programs(node: &Node, module: &str) -> Option<(ModuleHealth, Healt
 }
 
 fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {
-    let secret_version = |want: &Want| match want {
-        Want::Vault(name) if state.secrets.has(name) => {
+    let secret_version = |want: &NeededValue| match want {
+        NeededValue::Vault(name) if state.secrets.has(name) => {
             let name = name.to_string();
             let version = node.seen.secret(&name)?;
             Some((name, version))

@@ -68,9 +68,7 @@ impl Service {
         }));
 
         for (node, _) in status.views.iter().filter(|(_, view)| view.is_online) {
-            for account in
-                [Account::Provisioner { node: node.clone() }, Account::Engine { node: node.clone() }]
-            {
+            for account in [Account::Client { node: node.clone() }, Account::Engine { node: node.clone() }] {
                 let sent = mesh.client().publish(ends_subject(&account), body.clone()).await;
                 sent.map_err(|error| BrokerError::no_answer(MACHINES, &error))?;
             }

@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::plan::{Plan, WriteMode};
 use quartermaster_mesh_proto::records::Served;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::value::Json;
-use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, Want};
+use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, NeededValue};
 use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use quartermaster_mesh_render::managed::{self, FileClaims};
 use quartermaster_mesh_render::render::{
@@ -24,7 +24,7 @@ use quartermaster_mesh_render::render::{
 use quartermaster_mesh_render::template::{Placeholder, Value};
 
 use super::computed::Computations;
-use super::view::Placed;
+use super::view::MachineModule;
 
 /// A label such as `<secret:key>` isn't valid in every format. So a template is rendered with words, or else
 /// with numbers, which begin like this and are replaced afterwards.
@@ -64,7 +64,7 @@ pub(super) struct KnownItems {
 
 /// What an operator knows of the values of a module on a machine.
 pub(super) struct KnownValues<'a> {
-    pub placed: Placed<'a>,
+    pub placed: MachineModule<'a>,
     pub plan: &'a Plan,
     pub collections: &'a BTreeMap<String, KnownItems>,
     /// By provision.
@@ -75,7 +75,7 @@ pub(super) struct KnownValues<'a> {
 struct Attempt<'a> {
     prefix: &'static str,
     plan: Cow<'a, Plan>,
-    found: BTreeMap<Want, ValueState>,
+    found: BTreeMap<NeededValue, ValueState>,
     /// What is inserted for each `kind:name`.
     tokens: BTreeMap<String, String>,
     /// The values that are dummy values or contain some, as `kind:name`.
@@ -93,15 +93,15 @@ impl KnownValues<'_> {
             Meaning::Placement(kind, name) => {
                 Some(TextId::of(self.plan.placement.get(kind)?.get(name)?.get()))
             }
-            Meaning::Want(Want::Config(name)) => self.placed.inputs.get(name).copied(),
-            Meaning::Want(Want::Collection(name)) => {
+            Meaning::Needed(NeededValue::Config(name)) => self.placed.inputs.get(name).copied(),
+            Meaning::Needed(NeededValue::Collection(name)) => {
                 Some(TextId::of(format!("{:?}", self.collections.get(name)?)))
             }
-            Meaning::Want(Want::Consumers(name)) => {
+            Meaning::Needed(NeededValue::Consumers(name)) => {
                 Some(TextId::of(format!("{:?}", self.consumers.get(name)?)))
             }
             // These always get dummy values, which are the same on all machines.
-            Meaning::Want(Want::Vault(_) | Want::Bound { .. }) | Meaning::Bound(..) => None,
+            Meaning::Needed(NeededValue::Vault(_) | NeededValue::Bound { .. }) | Meaning::Bound(..) => None,
         };
         meanings.iter().map(id).collect()
     }
@@ -147,7 +147,7 @@ impl KnownValues<'_> {
                     && let Some((_, meaning)) =
                         parsed.template.placeholders().zip(meanings).find(|(other, _)| *other == found)
                     && !attempt.text.missing.contains(&(found.kind.clone(), found.name.clone()))
-                    && matches!(meaning, Meaning::Placement(..) | Meaning::Want(Want::Config(_)))
+                    && matches!(meaning, Meaning::Placement(..) | Meaning::Needed(NeededValue::Config(_)))
                 {
                     attempt.add(self, &Placeholder { is_optional: false, ..found.clone() }, meaning);
                 }
@@ -176,20 +176,20 @@ impl Attempt<'_> {
                 return;
             }
             Meaning::Bound(want, key) => return self.add_bound(want, key, name),
-            Meaning::Want(want) if self.found.contains_key(want) => return,
-            Meaning::Want(want) => want,
+            Meaning::Needed(want) if self.found.contains_key(want) => return,
+            Meaning::Needed(want) => want,
         };
 
         let value = match want {
-            Want::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
-            Want::Bound { .. } => return,
-            Want::Config(key) => {
+            NeededValue::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
+            NeededValue::Bound { .. } => return,
+            NeededValue::Config(key) => {
                 let text = known.placed.inputs.get(key).map(|id| known.placed.texts.text(*id));
                 let value = text.and_then(|text| Json::from_bucket(text.as_bytes()).ok());
                 let Some(value) = value.or_else(|| self.miss(placeholder)) else { return };
                 StoredValue::Json(value)
             }
-            Want::Collection(collection) => {
+            NeededValue::Collection(collection) => {
                 let empty = KnownItems::default();
                 let items = known.collections.get(collection).unwrap_or(&empty);
                 if items.is_partial || !items.dummy_values.is_empty() {
@@ -200,11 +200,11 @@ impl Attempt<'_> {
                 self.text.dummy_values.extend(items.dummy_values.iter().cloned());
                 StoredValue::Items(items.texts.clone())
             }
-            Want::Consumers(provision) => {
+            NeededValue::Consumers(provision) => {
                 let consumers = known.consumers.get(provision).cloned().unwrap_or_default();
                 // A provider's template also gets the credential of each consumer.
                 for credential in consumers.iter().filter_map(ConsumerRef::pair) {
-                    self.add_secret(Want::Vault(credential), provision);
+                    self.add_secret(NeededValue::Vault(credential), provision);
                 }
                 self.unknown.insert(name);
                 StoredValue::Consumers(consumers)
@@ -222,13 +222,13 @@ impl Attempt<'_> {
         Some(Json::string(&self.token(format!("{kind}:{name}"))))
     }
 
-    fn add_secret(&mut self, want: Want, name: &str) {
+    fn add_secret(&mut self, want: NeededValue, name: &str) {
         let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes());
         self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
     }
 
     /// Adds a dummy value for one of the values that a provider serves.
-    fn add_bound(&mut self, want: &Want, key: &str, name: String) {
+    fn add_bound(&mut self, want: &NeededValue, key: &str, name: String) {
         let mut served = match self.found.remove(want) {
             Some(ValueState::Here(StoredValue::Bound(served))) => served,
             _ => Served { known_as: None, user: None, values: BTreeMap::new() },

@@ -16,7 +16,7 @@ use super::dummy_values::{KnownItems, KnownValues, PreviewText};
 use super::pitfalls;
 use super::plans::{CachedSource, LoadedModule, Plans};
 use super::problems::Problem;
-use super::view::{MeshView, Placed};
+use super::view::{MachineModule, MeshView};
 use crate::control::state::Inputs;
 
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ pub(crate) struct MachinePreview<'a> {
 
 /// A module of the machine whose templates are loaded.
 struct RenderableModule<'a> {
-    placed: Placed<'a>,
+    placed: MachineModule<'a>,
     /// With the machine's name and groups, if a template reads them.
     plan: Cow<'a, Plan>,
     sources: &'a [CachedSource],
@@ -126,7 +126,7 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Adds the files of a plan. A path that two modules declare is shown with the first.
-    fn declare(&mut self, Placed { module, inputs, .. }: Placed<'a>, plan: &'a Plan) {
+    fn declare(&mut self, MachineModule { module, inputs, .. }: MachineModule<'a>, plan: &'a Plan) {
         let contents = &plan.contents;
         self.items.extend(contents.items.iter().map(|item| ((module, item.collection.as_str()), None)));
 

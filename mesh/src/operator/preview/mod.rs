@@ -36,7 +36,7 @@ pub(crate) use secrets::{SecretPreview, SecretReaders};
 use self::changes::ChangeList;
 use self::plans::Plans;
 use self::problems::{Locate, Problem, ProblemList};
-use self::view::{MeshView, Placed};
+use self::view::{MachineModule, MeshView};
 use super::{Change, ModuleChange, Removal};
 use crate::control::state::{DeclaredState, Snapshot};
 
@@ -76,7 +76,7 @@ impl<'a> Preview<'a> {
         // Templates are only loaded for modules whose files can change. Besides the named ones, these are the
         // *providers* of services, if a named module is a *consumer*, which lists the services that it uses
         // as `provisions`: a provider's files can list its consumers.
-        let mut concerned: Vec<Placed<'a>> = Vec::new();
+        let mut concerned: Vec<MachineModule<'a>> = Vec::new();
         for (module, change) in modules {
             for view in views {
                 concerned.extend(change.named.keys().filter_map(|node| view.get(node, module)));
@@ -141,7 +141,7 @@ impl<'a> Preview<'a> {
     fn untyped_values(&self, node: &'a str) -> Vec<(&'a str, Problem)> {
         let (before, _) = &self.before;
         let (after, _) = &self.after;
-        let follows_ansible = |placed: Placed<'_>| {
+        let follows_ansible = |placed: MachineModule<'_>| {
             self.plans
                 .get(placed)
                 .is_some_and(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
@@ -155,7 +155,7 @@ impl<'a> Preview<'a> {
             // followed Ansible's rules before.
             let has_module = |other: &&String| old.plan_of(other).is_some();
             let earlier = old.plan_of(node).or_else(|| old.plan_of(old.machines.keys().find(has_module)?));
-            if earlier.is_some_and(|plan| follows_ansible(Placed { plan, ..placed })) {
+            if earlier.is_some_and(|plan| follows_ansible(MachineModule { plan, ..placed })) {
                 continue;
             }
 

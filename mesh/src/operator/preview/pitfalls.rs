@@ -10,11 +10,11 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::value::{Json, tokens};
 use quartermaster_mesh_render::check::ContentSource;
 
-use super::view::Placed;
+use super::view::MachineModule;
 use crate::control::state::PLAN;
 
 /// The warnings for one file of a machine.
-pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>) -> BTreeSet<String> {
+pub(super) fn of_template(source: &ContentSource, placed: MachineModule<'_>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let ContentSource::Template(parsed, _) = source else { return warnings };
     let Some(jinja) = parsed.jinja() else { return warnings };
@@ -39,7 +39,7 @@ pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>) -> BTreeSe
 
 /// The warnings for a module that gets its first templates with Ansible's rules. Values that `is_kept` may be
 /// from version 0.2.0, which stored `no` and `"no"` in the same way.
-pub(super) fn of_kept_values(placed: Placed<'_>, is_kept: impl Fn(&str) -> bool) -> Vec<String> {
+pub(super) fn of_kept_values(placed: MachineModule<'_>, is_kept: impl Fn(&str) -> bool) -> Vec<String> {
     let looks_typed =
         |text: &str| matches!(Scalar::of(text), Scalar::Bool(_) | Scalar::Integer(_) | Scalar::Float(_));
 
@@ -58,7 +58,7 @@ pub(super) fn of_kept_values(placed: Placed<'_>, is_kept: impl Fn(&str) -> bool)
 }
 
 /// The strings at any depth of a config value, each with whether it has the type that YAML gives it.
-fn strings(placed: Placed<'_>, name: &str) -> Vec<(String, bool)> {
+fn strings(placed: MachineModule<'_>, name: &str) -> Vec<(String, bool)> {
     let stored = placed.inputs.get(name).map(|id| placed.texts.text(*id));
     let Some(Ok(value)) = stored.map(|text| Json::from_bucket(text.as_bytes())) else { return Vec::new() };
 

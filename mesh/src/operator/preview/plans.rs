@@ -19,7 +19,7 @@ use quartermaster_mesh_render::render::Consumers;
 
 use super::computed::Computations;
 use super::dummy_values::{Destination, KnownValues, PreviewText};
-use super::view::{MeshView, Placed};
+use super::view::{MachineModule, MeshView};
 use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ANY_NODE, read_plan};
@@ -88,11 +88,11 @@ impl Plans {
         found
     }
 
-    pub(super) fn get(&self, placed: Placed<'_>) -> Option<&Plan> {
+    pub(super) fn get(&self, placed: MachineModule<'_>) -> Option<&Plan> {
         self.plans.get(&placed.plan)?.as_ref()
     }
 
-    pub(super) fn loaded(&self, placed: Placed<'_>) -> Option<&LoadedModule> {
+    pub(super) fn loaded(&self, placed: MachineModule<'_>) -> Option<&LoadedModule> {
         self.loaded.get(&placed.plan).map(Rc::as_ref)
     }
 
@@ -132,7 +132,7 @@ impl Plans {
             return consumers;
         }
 
-        for placed @ Placed { node, module, .. } in view.all() {
+        for placed @ MachineModule { node, module, .. } in view.all() {
             if let Some(plan) = self.get(placed).filter(|plan| !plan.contents.provisions.is_empty())
                 && let Ok(key) = key::module_key(node, module)
             {

@@ -16,7 +16,7 @@ pub(super) struct MeshView<'a>(BTreeMap<&'a str, (&'a ModuleRevisions, &'a Revis
 
 /// A module on a machine.
 #[derive(Clone, Copy)]
-pub(super) struct Placed<'a> {
+pub(super) struct MachineModule<'a> {
     pub node: &'a str,
     pub module: &'a str,
     /// The ID of the description of the module's files. A machine with values but no plan lacks the module.
@@ -49,14 +49,14 @@ impl<'a> MeshView<'a> {
         self.0.get(module).map(|(_, revision)| *revision)
     }
 
-    pub(super) fn get(&self, node: &'a str, module: &'a str) -> Option<Placed<'a>> {
+    pub(super) fn get(&self, node: &'a str, module: &'a str) -> Option<MachineModule<'a>> {
         let (texts, revision) = self.0.get(module)?;
         let inputs = revision.machines.get(node)?;
-        Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
+        Some(MachineModule { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
     }
 
     /// The modules of a machine, by name.
-    pub(super) fn on(&self, node: &'a str) -> impl Iterator<Item = Placed<'a>> {
+    pub(super) fn on(&self, node: &'a str) -> impl Iterator<Item = MachineModule<'a>> {
         self.0.keys().filter_map(move |module| self.get(node, module))
     }
 
@@ -67,10 +67,10 @@ impl<'a> MeshView<'a> {
             .flat_map(|(texts, revision)| revision.assigned_plans().map(|id| (*id, texts.text(*id))))
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = Placed<'a>> {
+    pub(super) fn all(&self) -> impl Iterator<Item = MachineModule<'a>> {
         self.0.iter().flat_map(|(module, (texts, revision))| {
             revision.machines.iter().filter_map(|(node, inputs)| {
-                Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
+                Some(MachineModule { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
             })
         })
     }

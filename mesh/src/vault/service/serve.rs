@@ -221,7 +221,7 @@ impl Responder<'_> {
         if let Some(known) = member_cache.members.get(member.node()) {
             let has_rejoined = known.removed.is_none() && known.request.keys != member.request.keys;
             if has_rejoined && member_cache.outranks(member, known) && member.removed.is_some() {
-                displaced = Some(Account::Provisioner { node: known.node().to_owned() }.name());
+                displaced = Some(Account::Client { node: known.node().to_owned() }.name());
             }
         }
 

@@ -94,7 +94,7 @@ impl Fleet {
         let credentials = Some(self.mesh.dir.join(folder).join("provisioner-broker"));
         BrokerConnection::connect_once(ConnectionSettings {
             servers: self.broker().servers,
-            account: Account::Provisioner { node: node.to_owned() },
+            account: Account::Client { node: node.to_owned() },
             credentials,
         })
         .await

@@ -75,7 +75,7 @@ impl Machine {
 
     /// The client's account.
     pub fn account(&self) -> Account {
-        Account::Provisioner { node: self.name.clone() }
+        Account::Client { node: self.name.clone() }
     }
 
     /// The credentials file of an account.

@@ -76,7 +76,7 @@ impl Site {
         let mut accounts = vec![Account::Vault, Account::Config, Account::Controller];
         for node in &options.nodes {
             let node = || (*node).to_owned();
-            accounts.push(Account::Provisioner { node: node() });
+            accounts.push(Account::Client { node: node() });
             accounts.push(Account::Engine { node: node() });
             accounts.push(Account::ToolRunner { node: node() });
         }

@@ -176,5 +176,5 @@ impl BenchMesh {
 
 /// The broker credentials of the machine's client.
 fn client_account() -> Account {
-    Account::Provisioner { node: NODE.to_owned() }
+    Account::Client { node: NODE.to_owned() }
 }

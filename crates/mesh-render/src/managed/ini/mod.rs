@@ -23,7 +23,7 @@ use self::dialect::{COMMON, Dialect, Repeats};
 use self::read::{NO_KEY, OTHER, counted};
 use self::values::UNIT_SECTIONS;
 pub(super) use self::values::{EXPANSION, may_be_header};
-use super::edit::{self, Edited, Placed, Syntax};
+use super::edit::{self, Edited, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
 use super::{FileClaims, ManagedError, MergeInput, OldText};
@@ -91,7 +91,7 @@ impl IniSyntax {
     }
 
     /// Only Python's continuation lines depend on the indentation of their key.
-    fn moved(&self, new: Placed<'_>, text: &str, indentation: &str) -> String {
+    fn moved(&self, new: NodeInText<'_>, text: &str, indentation: &str) -> String {
         match self.dialect.format {
             Format::Python | Format::Ini => reindent(text, new.text.column(new.node.key.start), indentation),
             _ => text.to_owned(),
@@ -99,7 +99,7 @@ impl IniSyntax {
     }
 
     /// The lines for these occurrences of the fragment, with this indentation.
-    fn lines(&self, new: Placed<'_>, occurrences: &[TextNode], indentation: &str) -> String {
+    fn lines(&self, new: NodeInText<'_>, occurrences: &[TextNode], indentation: &str) -> String {
         let line = |node: &TextNode| {
             let written = new.text.span(node.key.start..full_end(node));
             [indentation, &self.moved(new.at(node), written, indentation)].concat()
@@ -107,7 +107,7 @@ impl IniSyntax {
         occurrences.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    fn is_same_value(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+    fn is_same_value(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
         if old.node.form == NodeForm::Implicit || lacks_export(old, new) || !old.node.means(new.node) {
             return false;
         }
@@ -124,7 +124,7 @@ impl IniSyntax {
 
     /// Whether the old value is followed by a comment that the file had before the engine took the key, and
     /// that can stay after the new value.
-    fn keeps_comment(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> bool {
+    fn keeps_comment(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> bool {
         let comment = comment_of(old);
 
         // In plain `ini`, only a mark after a blank and outside of quotes counts as a comment.
@@ -138,7 +138,7 @@ impl IniSyntax {
     }
 
     /// The end of the text that a new value replaces: that of the old value, of its comment or of its line.
-    fn replaced_end(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> usize {
+    fn replaced_end(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> usize {
         if self.is_plain && !self.keeps_comment(old, new, taken) {
             let end = full_end(old.node);
             // In a file of properties, blanks after the value would become a part of it.
@@ -155,7 +155,7 @@ impl IniSyntax {
     }
 
     /// Replaces the value of one occurrence, and keeps as much of its line as possible.
-    fn replace_value(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> SpanEdit {
+    fn replace_value(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> SpanEdit {
         let end = self.replaced_end(old, new, taken);
         let separator = old.text.span(old.node.key.end..old.node.value.start);
         let mut value =
@@ -196,7 +196,7 @@ const fn is_flag(node: &TextNode) -> bool {
 }
 
 /// What follows the value of an occurrence on its line.
-fn comment_of(occurrence: Placed<'_>) -> &str {
+fn comment_of(occurrence: NodeInText<'_>) -> &str {
     occurrence.text.span(occurrence.node.value.end..full_end(occurrence.node))
 }
 
@@ -210,12 +210,12 @@ fn whole_lines(text: &str, node: &TextNode) -> Range<usize> {
 }
 
 /// Whether the fragment exports a shell variable that the file only sets. An equal value is not enough then.
-fn lacks_export(old: Placed<'_>, new: Placed<'_>) -> bool {
+fn lacks_export(old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
     new.key().starts_with("export ") && !old.key().starts_with("export ")
 }
 
 /// Where a new key of a section goes, and its indentation. Both are the same in every dialect.
-fn end_of(section: Placed<'_>) -> (usize, &str) {
+fn end_of(section: NodeInText<'_>) -> (usize, &str) {
     let text = section.text;
     let piece = section.node.pieces.last().cloned().unwrap_or_default();
     let lines = text.span(piece.clone()).split_inclusive('\n');
@@ -239,7 +239,7 @@ fn end_of(section: Placed<'_>) -> (usize, &str) {
 }
 
 /// The first line of a shell's file that sets a key which, in the fragment, follows `new` and expands it.
-fn first_use(section: Placed<'_>, new: Placed<'_>) -> Option<usize> {
+fn first_use(section: NodeInText<'_>, new: NodeInText<'_>) -> Option<usize> {
     let expands_new = |node: &TextNode| match &node.body {
         NodeBody::Text(text) => text.contains(EXPANSION) && text.contains(&new.node.id),
         _ => false,
@@ -265,7 +265,7 @@ fn can_insert_at(section: &TextNode, at: usize) -> bool {
 /// Refuses to add a key that another section of php.ini has, because the last value counts whatever its
 /// section. `PATH=` and `HOST=` sections have a scope of their own. Other files that PHP reads have no
 /// section `PHP`.
-fn check_php_sections(map: Placed<'_>, new: Placed<'_>) -> Result<(), ManagedError> {
+fn check_php_sections(map: NodeInText<'_>, new: NodeInText<'_>) -> Result<(), ManagedError> {
     let root = map.parents.first().copied().unwrap_or(map.node);
     let (section, keys) = if map.parents.is_empty() {
         (new.node, new.node.members())
@@ -333,7 +333,7 @@ impl Syntax for IniSyntax {
         normalize(name)
     }
 
-    fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+    fn is_same(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
         // Where the last occurrence wins, only that one counts.
         let olds = counted(&self.dialect, old.node);
         let news = new.node.children();
@@ -341,7 +341,7 @@ impl Syntax for IniSyntax {
             && olds.iter().zip(news).all(|(a, b)| self.is_same_value(old.at(a), new.at(b)))
     }
 
-    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
         if self.dialect.format == Format::Php {
             check_php_sections(map, new)?;
         }
@@ -369,7 +369,7 @@ impl Syntax for IniSyntax {
         Ok(vec![SpanEdit::lines(at, 0, self.lines(new, new.node.children(), indentation))])
     }
 
-    fn replace(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> Edited {
         let olds = counted(&self.dialect, old.node);
         let news = new.node.children();
         if self.dialect.repeats == Repeats::Refused
@@ -415,7 +415,7 @@ impl Syntax for IniSyntax {
     }
 
     /// Each occurrence, with the number of lines since the one before.
-    fn old_text(&self, old: Placed<'_>) -> OldText {
+    fn old_text(&self, old: NodeInText<'_>) -> OldText {
         let own = counted(&self.dialect, old.node).iter().filter(|node| node.form != NodeForm::Implicit);
 
         let mut pieces = OldText::new();
@@ -432,7 +432,7 @@ impl Syntax for IniSyntax {
         pieces
     }
 
-    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
         let text = ours.text;
         let nodes = counted(&self.dialect, ours.node);
         let Some(last) = nodes.last().filter(|last| last.form != NodeForm::Implicit) else {
@@ -465,7 +465,7 @@ impl Syntax for IniSyntax {
         Ok(edits)
     }
 
-    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
         if ours.node.is_map() {
             return vec![SpanEdit::remove(ours.text.paragraph_of(ours.node.key.clone()))];
         }
@@ -473,7 +473,7 @@ impl Syntax for IniSyntax {
         own.map(|node| SpanEdit::remove(ours.text.lines_of(node.entry()))).collect()
     }
 
-    fn is_unused(&self, map: Placed<'_>) -> bool {
+    fn is_unused(&self, map: NodeInText<'_>) -> bool {
         let is_empty = |piece: &Range<usize>| {
             map.text.span(map.text.next_line(piece.start)..piece.end).trim().is_empty()
         };

@@ -5,7 +5,7 @@
 
 mod read;
 
-use super::edit::{Edited, Placed, Syntax};
+use super::edit::{Edited, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
 use super::{ManagedError, MergeInput, OldText};
@@ -30,7 +30,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// A value on one line, as it may stand in brackets.
-fn inline(new: Placed<'_>) -> String {
+fn inline(new: NodeInText<'_>) -> String {
     let nodes = new.node.children().iter();
     let written = new.value();
     match &new.node.body {
@@ -46,20 +46,20 @@ fn inline(new: Placed<'_>) -> String {
     }
 }
 
-fn inline_member(new: Placed<'_>) -> String {
+fn inline_member(new: NodeInText<'_>) -> String {
     let is_safe =
         new.key().starts_with(['"', '\'']) || !new.key().contains([',', '[', ']', '{', '}', ':', '?', '\n']);
     format!("{}: {}", if is_safe { new.key().to_owned() } else { quoted(&new.node.name) }, inline(new))
 }
 
 /// The offset after the colon of a key.
-fn after_colon(of: Placed<'_>) -> usize {
+fn after_colon(of: NodeInText<'_>) -> usize {
     let between = of.text.span(of.node.key.end..of.node.value.start);
     of.node.key.end + between.find(':').map_or(0, |at| at + 1)
 }
 
 /// The comment on the line of a key whose value begins below it, with the blanks before it.
-fn key_comment(of: Placed<'_>) -> &str {
+fn key_comment(of: NodeInText<'_>) -> &str {
     let rest = of.text.span(after_colon(of)..of.text.line_end(after_colon(of)));
     let value = rest.trim_start();
     if value.starts_with(['|', '>']) {
@@ -70,7 +70,7 @@ fn key_comment(of: Placed<'_>) -> &str {
 
 impl YamlSyntax {
     /// What follows the colon, for a key in this column.
-    fn tail(&self, new: Placed<'_>, column: usize) -> String {
+    fn tail(&self, new: NodeInText<'_>, column: usize) -> String {
         let has_colon = after_colon(new) != new.node.key.end;
         // An alias is written out, because its anchor is in the template and may not be in the file.
         if self.is_inline || new.node.any(&|node| node.form == NodeForm::Alias) || !has_colon {
@@ -83,7 +83,7 @@ impl YamlSyntax {
     }
 
     /// Replaces the value of a key that isn't in brackets, and keeps the spacing and the comment of its line.
-    fn replace_in_block(&self, old: Placed<'_>, new: Placed<'_>) -> SpanEdit {
+    fn replace_in_block(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> SpanEdit {
         let mut tail = self.tail(new, old.text.column(old.node.key.start));
 
         let gap = old.text.span(after_colon(old)..old.node.value.start);
@@ -112,7 +112,7 @@ impl YamlSyntax {
 }
 
 /// Where a new key of a map goes: after its last value and the comments that belong to that.
-fn end_of(map: Placed<'_>, column: usize) -> usize {
+fn end_of(map: NodeInText<'_>, column: usize) -> usize {
     let text = map.text;
     let Some(last) = map.node.members().last() else { return text.len() };
 
@@ -143,7 +143,7 @@ impl Syntax for YamlSyntax {
         }
     }
 
-    fn is_whole(&self, _: Placed<'_>) -> bool {
+    fn is_whole(&self, _: NodeInText<'_>) -> bool {
         self.replaces
     }
 
@@ -151,7 +151,7 @@ impl Syntax for YamlSyntax {
         true
     }
 
-    fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+    fn is_same(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
         // Null, which `is_vacant` finds here, may have any spelling.
         let is_spelled = matches!(new.node.body, NodeBody::Word(_))
             && !new.node.is_vacant()
@@ -160,7 +160,7 @@ impl Syntax for YamlSyntax {
         old.node.means(new.node) && !needs_respelling
     }
 
-    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
         // YAML's merge key `<<` is shallow. If it provides a map of this name, ours would hide all its keys.
         if new.node.is_map()
             && !self.replaces
@@ -179,7 +179,7 @@ impl Syntax for YamlSyntax {
         Ok(vec![SpanEdit::lines(end_of(map, column), map.parents.len(), lines)])
     }
 
-    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
         if old.parents.is_empty() {
             return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
         }
@@ -210,13 +210,13 @@ impl Syntax for YamlSyntax {
     }
 
     /// The entry up to the end of its last line, and its column.
-    fn old_text(&self, old: Placed<'_>) -> OldText {
+    fn old_text(&self, old: NodeInText<'_>) -> OldText {
         let is_inline = old.parents.is_empty() || old.inline_parent().is_some();
         let end = if is_inline { old.node.value.end } else { old.text.line_end(old.node.value.end) };
         vec![(old.text.column(old.node.key.start), old.text.span(old.node.key.start..end).to_owned())]
     }
 
-    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
         let Some((column, text)) = old.first() else { return Ok(Vec::new()) };
         let mut entry = ours.node.entry();
         if ours.parents.is_empty() {
@@ -238,13 +238,13 @@ impl Syntax for YamlSyntax {
             && !self.read(MergeInput::Target, &bracketed).is_ok_and(|root| root.means(&original))
             && let Some(node) = original.members().first()
         {
-            let member = inline_member(Placed { text: &block, node, parents: &[] });
+            let member = inline_member(NodeInText { text: &block, node, parents: &[] });
             return Ok(vec![SpanEdit::restore(entry, member)]);
         }
         Ok(vec![SpanEdit::restore(entry, text)])
     }
 
-    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
         match ours.inline_parent() {
             Some(parent) => vec![parent.remove_inline(ours.node)],
             None => vec![SpanEdit::remove(ours.text.lines_of(ours.node.entry()))],

@@ -1,4 +1,5 @@
-//! One of MiniJinja's lazy sequences that needs no copy, because it is known what it is computed from.
+//! Wraps one of MiniJinja's lazy sequences, such as a range, so that its size can be limited without a copy. That
+//! is possible if it is known what the sequence is computed from.
 
 use std::fmt;
 use std::sync::Arc;

@@ -286,7 +286,7 @@ impl JinjaRun {
     /// Applies one of the filters that plain `${…}` placeholders have too, such as `json` or `base64`.
     fn apply(&mut self, filter: ValueFilter, value: &JinjaValue) -> Result<String, Error> {
         let value = match value.as_str().filter(|text| self.has_marks && text.contains(MARKS)) {
-            Some(captured) => text_value(&self.unmarked(captured)),
+            Some(captured) => text_value(&self.without_marks(captured)),
             None => to_stored(value)?,
         };
         check_text(value.as_bytes())?;
@@ -316,7 +316,7 @@ impl JinjaRun {
 
     /// Replaces the marks in captured text with their outputs. A template can repeat a mark, so this stops
     /// when the text is too large for any use.
-    fn unmarked(&self, text: &str) -> String {
+    fn without_marks(&self, text: &str) -> String {
         let mut out = String::new();
         for (at, piece) in text.split(MARKS).enumerate() {
             match self.marked_output(at, piece) {

@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::report::{Action, Outcome, ProgramReport, Report};
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::archive::Templates;
-use quartermaster_mesh_render::check::{self, Want};
+use quartermaster_mesh_render::check::{self, NeededValue};
 use quartermaster_mesh_render::render::Values;
 use quartermaster_mesh_render::template::Value;
 use tokio::sync::{mpsc, watch};
@@ -210,7 +210,7 @@ impl ModuleDriver {
     /// The vault announces a change of a secret and gives this answer to the next request.
     pub(super) async fn vault(&mut self, name: &str, answer: VaultReply) {
         let name: SecretName = name.parse().unwrap();
-        assert!(self.wants(&Want::Vault(name.clone())), "{name} is not wanted");
+        assert!(self.wants(&NeededValue::Vault(name.clone())), "{name} is not wanted");
         self.version += 1;
         self.node.vault_event(SecretEvent::Changed(name.clone(), self.version));
         self.node.vault_answered(name, answer, None);
@@ -234,7 +234,7 @@ impl ModuleDriver {
     pub(super) fn provider(&self) -> (Bucket, String) {
         let mut state = self.node.state();
         let found = state.wants().find_map(|want| match want {
-            Want::Bound { provider, provision, local } => {
+            NeededValue::Bound { provider, provision, local } => {
                 let key = key::bound_key("web1", "forge", provision, local.as_deref()).unwrap();
                 Some(((Kind::Bound, key::bound_bucket(provider)), key))
             }
@@ -261,12 +261,12 @@ impl ModuleDriver {
         {
             let mut state = self.node.state();
             state.consumers = Some(index);
-            state.wake_readers(|_, want| matches!(want, Want::Consumers(_)));
+            state.wake_readers(|_, want| matches!(want, NeededValue::Consumers(_)));
         }
         self.work().await;
     }
 
-    pub(super) fn wants(&self, wanted: &Want) -> bool {
+    pub(super) fn wants(&self, wanted: &NeededValue) -> bool {
         self.node.state().wants().any(|want| want == wanted)
     }
 

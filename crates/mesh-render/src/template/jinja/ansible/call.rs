@@ -8,8 +8,8 @@ use minijinja::{Error, State, Value};
 use parking_lot::Mutex;
 
 use super::python::{
-    ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, integer, is, items, members, refuse, string,
-    text,
+    ITEM_SIZE, Outcome, UndefinedValue, bounded, deep_size, defined, integer, is, items, members, refuse,
+    string, text,
 };
 use crate::template::jinja::JinjaRun;
 use crate::template::jinja::budget::check_size;
@@ -131,7 +131,8 @@ impl Builtin {
         // An undefined value passes through all other builtins, so that a later `default` can replace it.
         let takes_missing =
             matches!(name, "default" | "d" | "defined" | "undefined" | "ternary" | "mandatory");
-        let first_missing = std::iter::once(input).chain(args.values()).find(|value| is::<Missing>(value));
+        let first_missing =
+            std::iter::once(input).chain(args.values()).find(|value| is::<UndefinedValue>(value));
         if !takes_missing && let Some(missing) = first_missing {
             return Ok(missing.clone());
         }

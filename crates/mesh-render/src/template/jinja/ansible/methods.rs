@@ -15,8 +15,8 @@ use super::equality::{index_of, is_equal};
 use super::filters::{maps, texts};
 use super::operators::{check_padded, position, same_markup, sorted};
 use super::python::{
-    Dict, List, Members, Missing, Outcome, dict, expected, hashable, integer, is, is_number, items, list,
-    members, refuse, string, text, type_name,
+    Dict, List, Members, Outcome, UndefinedValue, dict, expected, hashable, integer, is, is_number, items,
+    list, members, refuse, string, text, type_name,
 };
 use crate::template::jinja::JinjaRun;
 use crate::template::jinja::extent::walk;
@@ -162,7 +162,7 @@ pub(super) fn call(
     receiver: &Value,
     mut args: Arguments,
 ) -> Outcome {
-    if is::<Missing>(receiver) {
+    if is::<UndefinedValue>(receiver) {
         return Ok(receiver.clone());
     }
     // A loop, or a template that was imported.

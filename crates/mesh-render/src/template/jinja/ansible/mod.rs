@@ -27,7 +27,7 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
 pub(super) use self::changes::ChangedValues;
-use self::python::Missing;
+use self::python::UndefinedValue;
 pub(super) use self::python::recorded_extent;
 use self::runtime::Printer;
 use super::budget::reason;
@@ -38,7 +38,7 @@ use crate::template::{Placeholder, Value};
 #[derive(Debug, Default)]
 pub(super) struct Program {
     main: String,
-    units: BTreeMap<String, Unit>,
+    units: BTreeMap<String, TranslatedTemplate>,
     /// The number of line breaks at the end of the main template.
     final_newlines: usize,
     /// The name of the template for each reference.
@@ -49,7 +49,7 @@ pub(super) struct Program {
 
 /// One translated template.
 #[derive(Debug, Default)]
-struct Unit {
+struct TranslatedTemplate {
     code: String,
     /// For each line of the code after the first: the line of the template, and the tag there.
     origins: Vec<(usize, String)>,
@@ -79,7 +79,7 @@ impl Program {
             // To find out where each `{{ … }}` lands, the parent module runs a template again with numbered
             // marks in place of the values. A value may end with line breaks, so the values are put back
             // first.
-            let present = source::final_newlines(&run.lock().unmarked(&text));
+            let present = source::final_newlines(&run.lock().without_marks(&text));
             text.push_str(&"\n".repeat(self.final_newlines.saturating_sub(present)));
         }
         Ok(text)
@@ -112,7 +112,7 @@ impl Program {
             line: origin.map_or(1, |(line, _)| *line),
             what,
             template: Some(name.to_owned()),
-            missing: error.source().and_then(|source| source.downcast_ref::<Missing>()?.reference),
+            missing: error.source().and_then(|source| source.downcast_ref::<UndefinedValue>()?.reference),
         }
     }
 }

@@ -11,8 +11,9 @@ use minijinja::value::ValueKind;
 
 use super::equality::{is_among, is_equal};
 use super::python::{
-    Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, defined, dict, escaped, expected, float, hashable,
-    integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple, type_name,
+    Date, Dict, ITEM_SIZE, Outcome, UndefinedValue, bounded, defined, dict, escaped, expected, float,
+    hashable, integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple,
+    type_name,
 };
 use crate::template::jinja::budget::{check_depth, check_size};
 use crate::template::jinja::extent::{measure, record, walk};
@@ -267,7 +268,7 @@ fn contains(container: &Value, item: &Value) -> Outcome<bool> {
 
 /// `parent[key]`. `path` names the result if it is undefined.
 pub(super) fn item(parent: &Value, key: &Value, path: &str) -> Outcome {
-    if is::<Missing>(parent) {
+    if is::<UndefinedValue>(parent) {
         return Ok(parent.clone());
     }
     if is::<Date>(parent) {
@@ -287,7 +288,7 @@ pub(super) fn item(parent: &Value, key: &Value, path: &str) -> Outcome {
 }
 
 pub(super) fn slice(value: &Value, start: &Value, until: &Value, step: &Value) -> Outcome {
-    if is::<Missing>(value) {
+    if is::<UndefinedValue>(value) {
         return Ok(value.clone());
     }
 

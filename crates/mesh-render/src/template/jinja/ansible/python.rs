@@ -43,7 +43,7 @@ pub(super) struct Omit;
 /// An undefined value. It passes through members and filters, and is an error where it is used.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("`{}` is undefined", escape_bounded(path, 120))]
-pub(super) struct Missing {
+pub(super) struct UndefinedValue {
     /// As the template has it.
     pub path: String,
     /// If a whole input such as `config.port` is missing, and not just a member of one: its index among the
@@ -96,7 +96,7 @@ impl Object for Omit {
     }
 }
 
-impl Object for Missing {
+impl Object for UndefinedValue {
     fn repr(self: &Arc<Self>) -> ObjectRepr {
         ObjectRepr::Plain
     }
@@ -130,7 +130,7 @@ pub(super) fn shortened(path: &str) -> String {
 }
 
 pub(super) fn missing(path: &str) -> Value {
-    Value::from_object(Missing { path: shortened(path), reference: None })
+    Value::from_object(UndefinedValue { path: shortened(path), reference: None })
 }
 
 pub(super) fn is<T: 'static>(value: &Value) -> bool {
@@ -139,7 +139,7 @@ pub(super) fn is<T: 'static>(value: &Value) -> bool {
 
 /// Returns the value, or fails if it is undefined.
 pub(super) fn defined(value: &Value) -> Outcome {
-    match value.downcast_object_ref::<Missing>() {
+    match value.downcast_object_ref::<UndefinedValue>() {
         Some(missing) => Err(refuse(missing.to_string()).with_source(missing.clone())),
         None => Ok(value.clone()),
     }

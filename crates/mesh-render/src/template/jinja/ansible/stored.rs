@@ -8,7 +8,7 @@ use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::value::{has_jinja, tokens};
 
-use super::python::{Date, Missing, Outcome, dict, list, refuse};
+use super::python::{Date, Outcome, UndefinedValue, dict, list, refuse};
 use crate::template::jinja::MAX_RECURSION;
 use crate::template::jinja::budget::reason;
 use crate::template::{Placeholder, Value};
@@ -18,7 +18,7 @@ use crate::template::{Placeholder, Value};
 pub(super) fn convert(at: usize, found: &Placeholder, value: &Value) -> JinjaValue {
     let path = format!("{}.{}", found.kind, found.name);
     if !value.exists {
-        return JinjaValue::from_object(Missing { path, reference: Some(at) });
+        return JinjaValue::from_object(UndefinedValue { path, reference: Some(at) });
     }
     let Ok(text) = std::str::from_utf8(value.as_bytes()) else {
         return JinjaValue::from_bytes(value.as_bytes().to_vec());

@@ -3,7 +3,7 @@
 //!
 //! The result, the *code*, is again a template for MiniJinja. It has the same control flow, but its
 //! expressions call the filters in `runtime`, such as `print`, `defined` and `iterate`, which behave like
-//! Python. Each template becomes one [`Unit`], which also maps the lines of the code back to the original.
+//! Python. Each template becomes one [`TranslatedTemplate`], which also maps the lines of the code back to the original.
 //!
 //! In the code, `|defined` is not Jinja's test: it passes its value on, and fails if that is undefined.
 //! `0|begin` prints nothing, and starts the recording of an output that is captured. Variables that begin
@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::value::has_jinja;
 
 use super::expression::constant_value;
-use super::{Program, Unit, source};
+use super::{Program, TranslatedTemplate, source};
 use crate::archive::Templates;
 use crate::template::jinja::stack::{check_chains, with_large_stack};
 use crate::template::jinja::{Code, JinjaError, JinjaTemplate, utf8};
@@ -67,7 +67,7 @@ pub(super) struct Translator<'a> {
     syntax: &'a SyntaxConfig,
     /// The number of lines before `source`.
     skipped_lines: usize,
-    unit: Unit,
+    unit: TranslatedTemplate,
     /// The statements that finish the current assignment, for its targets that are members of namespaces.
     member_assignments: Vec<String>,
 }
@@ -95,7 +95,7 @@ impl JinjaTemplate {
             templates,
             syntax: &syntax,
             skipped_lines: usize::from(header.is_some()),
-            unit: Unit::default(),
+            unit: TranslatedTemplate::default(),
             member_assignments: Vec::new(),
         };
         if header.is_some() || has_jinja(text) {
@@ -127,7 +127,7 @@ impl JinjaTemplate {
 impl<'a> Translator<'a> {
     fn template(&mut self) -> Translated<()> {
         // A template may include itself. This empty entry keeps it from being translated without end.
-        self.found.program.units.insert(self.name.to_owned(), Unit::default());
+        self.found.program.units.insert(self.name.to_owned(), TranslatedTemplate::default());
 
         self.found.source_size += self.source.len();
         if self.found.source_size > MAX_SOURCE {
@@ -550,7 +550,7 @@ impl<'a> Translator<'a> {
                 templates,
                 syntax: self.syntax,
                 skipped_lines: 0,
-                unit: Unit::default(),
+                unit: TranslatedTemplate::default(),
                 member_assignments: Vec::new(),
             };
             translator.scoped(Translator::template)?;

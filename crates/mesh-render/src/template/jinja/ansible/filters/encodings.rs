@@ -45,17 +45,17 @@ pub(super) fn of_placeholders(call: &Call<'_>) -> Outcome {
 
 /// The input with its marks replaced by what they stand for. The output of a macro can have marks, and
 /// quoting or hashing those would give another result than for the real text.
-pub(super) fn unmarked(call: &Call<'_>) -> Value {
+pub(super) fn without_marks(call: &Call<'_>) -> Value {
     let run = call.context.run.lock();
     match call.input.as_str() {
-        Some(text) if run.has_marks => run.unmarked(text).into(),
+        Some(text) if run.has_marks => run.without_marks(text).into(),
         _ => call.input.clone(),
     }
 }
 
 /// Notes that a program should read `written` as `meant`, and returns `written`. `format` is the syntax of
 /// its quoting, and `around` is what the filter writes before and after the value.
-pub(super) fn noted(
+pub(super) fn record_encoding(
     call: &Call<'_>,
     meant: &Value,
     written: &str,
@@ -79,14 +79,14 @@ fn encoded(call: &Call<'_>, filter: ValueFilter, value: &Value) -> Outcome<Strin
 
 /// Quotes for a shell, like Python's `shlex.quote`.
 fn quote(call: &Call<'_>) -> Outcome {
-    let meant = if call.input.is_none() { String::new() } else { text(&unmarked(call))? };
+    let meant = if call.input.is_none() { String::new() } else { text(&without_marks(call))? };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_@%+=:,./-".contains(c);
     if !meant.is_empty() && meant.chars().all(is_plain) {
         return Ok(meant.into());
     }
 
     let written = format!("'{}'", meant.replace('\'', r#"'"'"'"#));
-    noted(call, &meant.into(), &written, Some(Format::Env), ["'"; 2])
+    record_encoding(call, &meant.into(), &written, Some(Format::Env), ["'"; 2])
 }
 
 /// As in Jinja, a single value keeps its slashes. A map or a list of pairs becomes a query, with `+` for
@@ -109,7 +109,7 @@ fn urlencode(call: &Call<'_>) -> Outcome {
 }
 
 fn hash(call: &Call<'_>, name: &str) -> Outcome {
-    let text = text(&unmarked(call))?;
+    let text = text(&without_marks(call))?;
     let algorithm = match name {
         "md5" => return Ok(hex::encode(md5::Md5::digest(text)).into()),
         "sha1" => &digest::SHA1_FOR_LEGACY_USE_ONLY,

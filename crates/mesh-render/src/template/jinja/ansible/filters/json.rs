@@ -3,7 +3,7 @@
 //! They write the layout of Python's `json.dumps`, so that a template gives the same bytes as in Ansible.
 //!
 //! To check that a program reads secrets unchanged, a template runs again with numbers in place of its outputs.
-//! `unmarked` puts their text back into a filter's input, and `noted` records what the JSON was made from.
+//! `without_marks` puts their text back into a filter's input, and `record_encoding` records what the JSON was made from.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use minijinja::Value;
 use quartermaster_mesh_proto::plan::Format;
 use quartermaster_mesh_proto::value::Json;
 
-use super::encodings::{noted, unmarked};
+use super::encodings::{record_encoding, without_marks};
 use super::operators::sorted;
 use super::python::{Outcome, bounded, deep_size, expected, items, members, refuse, string, text, type_name};
 use super::{Builtin, Call};
@@ -22,7 +22,7 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("to_nice_json", "indent sort_keys ensure_ascii", dump),
     Builtin("tojson", "indent", |call| Ok(Value::from_safe_string(dump(call)?.to_string()))),
     Builtin("from_json", "", |call| {
-        let json = Json::read(string(&unmarked(call))?).ok_or_else(|| refuse("the text is not JSON"))?;
+        let json = Json::read(string(&without_marks(call))?).ok_or_else(|| refuse("the text is not JSON"))?;
         call.with_new_levels(from_json(json.get(), &[])?)
     }),
 ];
@@ -72,11 +72,11 @@ fn dump(call: &Call<'_>) -> Outcome {
         is_for_html: call.name == "tojson",
     };
 
-    let input = unmarked(call);
+    let input = without_marks(call);
     deep_size(&input, 0)?;
     writer.value(&input, 0)?;
     // The last argument is what the filter puts before and after a string.
-    noted(call, &input, &writer.out, Some(Format::Json), ["\""; 2])
+    record_encoding(call, &input, &writer.out, Some(Format::Json), ["\""; 2])
 }
 
 impl JsonWriter {

@@ -11,8 +11,8 @@ use minijinja::value::{Enumerator, Object, ObjectRepr};
 use super::equality::{is_among, is_equal};
 use super::operators::{binary, compare, is_sequence, item, like, sorted};
 use super::python::{
-    ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, expected, hashable, is, items, list, missing,
-    string, text, tuple,
+    ITEM_SIZE, Outcome, UndefinedValue, bounded, deep_size, defined, expected, hashable, is, items, list,
+    missing, string, text, tuple,
 };
 use super::{Builtin, Call, Family, own_size, texts};
 use crate::template::jinja::budget::{check_map_arguments, check_size, count_visits};
@@ -97,7 +97,7 @@ pub(super) fn follow(call: &Call<'_>, value: &Value, path: Option<&Value>) -> Ou
 fn attribute(call: &Call<'_>, value: &Value) -> Outcome {
     let found = follow(call, value, call.get("attribute"))?;
     Ok(match call.get("default") {
-        Some(default) if is::<Missing>(&found) => default.clone(),
+        Some(default) if is::<UndefinedValue>(&found) => default.clone(),
         _ => found,
     })
 }

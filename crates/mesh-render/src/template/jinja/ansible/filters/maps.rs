@@ -6,8 +6,8 @@ use super::equality::{is_among, is_equal};
 use super::lists::{flatten, follow, sort_key};
 use super::operators::{item, sorted};
 use super::python::{
-    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, defined, dict, expected, is, items, list,
-    members, tuple,
+    Dict, ITEM_SIZE, List, Members, Outcome, UndefinedValue, bounded, defined, dict, expected, is, items,
+    list, members, tuple,
 };
 use super::{Builtin, Call, own_size};
 use crate::template::jinja::budget::{check_depth, check_size, count_visits};
@@ -176,7 +176,7 @@ fn subelements(call: &Call<'_>) -> Outcome {
         if is::<List>(&children) {
             pairs.extend(items(&children)?.iter().map(|child| tuple([&parent, child])));
             bounded(pairs.len() * ITEM_SIZE)?;
-        } else if !(is::<Missing>(&children) && call.flag("skip_missing")) {
+        } else if !(is::<UndefinedValue>(&children) && call.flag("skip_missing")) {
             return Err(expected("a list", &children));
         }
     }

@@ -22,7 +22,7 @@ use std::sync::LazyLock;
 use minijinja::Value;
 
 use super::call::{Arguments, Builtin, Call, Context, own_size};
-use super::python::{Missing, Outcome, defined, is, refuse, type_name};
+use super::python::{Outcome, UndefinedValue, defined, is, refuse, type_name};
 use super::{equality, operators, python};
 use crate::template::ValueFilter;
 
@@ -37,12 +37,12 @@ type Index = BTreeMap<&'static str, Builtin>;
 
 const GENERAL: &[Builtin] = &[
     Builtin("default d", "default_value boolean", |call| {
-        let is_unset = is::<Missing>(call.input) || (call.flag("boolean") && !call.input.is_true());
+        let is_unset = is::<UndefinedValue>(call.input) || (call.flag("boolean") && !call.input.is_true());
         Ok(if is_unset { call.value_or("default_value", "") } else { call.input.clone() })
     }),
     Builtin("mandatory", "msg", |call| defined(call.input)),
     Builtin("ternary", "true_val false_val none_val", |call| match call.get("none_val") {
-        _ if is::<Missing>(call.input) => Ok(call.input.clone()),
+        _ if is::<UndefinedValue>(call.input) => Ok(call.input.clone()),
         Some(value) if call.input.is_none() => Ok(value.clone()),
         _ => call.need(if call.input.is_true() { "true_val" } else { "false_val" }).cloned(),
     }),

@@ -6,13 +6,13 @@ use minijinja::value::ValueKind;
 use super::equality::{is_among, is_equal};
 use super::operators::{binary, is_sequence};
 use super::python::{
-    Dict, Missing, Outcome, defined, is, is_float, is_number, items, list, refuse, string, text,
+    Dict, Outcome, UndefinedValue, defined, is, is_float, is_number, items, list, refuse, string, text,
 };
 use super::{Builtin, Call, Family};
 
 pub(super) const TESTS: &[Builtin] = &[
-    Builtin("defined", "", |call| Ok((!is::<Missing>(call.input)).into())),
-    Builtin("undefined", "", |call| Ok(is::<Missing>(call.input).into())),
+    Builtin("defined", "", |call| Ok((!is::<UndefinedValue>(call.input)).into())),
+    Builtin("undefined", "", |call| Ok(is::<UndefinedValue>(call.input).into())),
     Builtin("none", "", |call| Ok(call.input.is_none().into())),
     Builtin("boolean", "", |call| Ok((call.input.kind() == ValueKind::Bool).into())),
     Builtin("true", "", |call| is_same(call.input, &true.into())),

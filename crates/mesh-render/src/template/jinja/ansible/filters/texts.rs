@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use minijinja::Value;
 
-use super::encodings::noted;
+use super::encodings::record_encoding;
 use super::operators::{printf, same_markup};
 use super::python::{ITEM_SIZE, Outcome, bounded, dict, escaped, list, refuse, string, text, tuple};
 use super::{Builtin, Call};
@@ -230,7 +230,7 @@ fn indent(call: &Call<'_>) -> Outcome {
         bounded(out.len())?;
     }
 
-    Ok(same_markup(call.input, noted(call, call.input, &out, None, [first, ""])?))
+    Ok(same_markup(call.input, record_encoding(call, call.input, &out, None, [first, ""])?))
 }
 
 fn truncate(call: &Call<'_>) -> Outcome {
@@ -346,11 +346,15 @@ fn comment(call: &Call<'_>) -> Outcome {
     }
 
     let written = join(&lines, "\n")?;
-    // `noted` needs the text around the input. `body` isn't found if its empty lines were trimmed above.
+    // `record_encoding` needs the text around the input. `body` isn't found if its empty lines were trimmed above.
     match string(&written)?.split_once(&body) {
-        Some((before, after)) => {
-            noted(call, call.input, string(&written)?, None, [&format!("{before}{decoration}"), after])
-        }
+        Some((before, after)) => record_encoding(
+            call,
+            call.input,
+            string(&written)?,
+            None,
+            [&format!("{before}{decoration}"), after],
+        ),
         None => Ok(written.clone()),
     }
 }

@@ -3,7 +3,7 @@
 //! A value is turned into events for libyaml's emitter, which Ansible uses too, so the layout is the same. Where
 //! the results would differ, the filter fails.
 //!
-//! A run that checks a template's outputs prints numbers in their place; `unmarked` puts their text back into a
+//! A run that checks a template's outputs prints numbers in their place; `without_marks` puts their text back into a
 //! filter's input.
 
 use std::io;
@@ -14,7 +14,7 @@ use minijinja::value::ValueKind;
 use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::value::Json;
 
-use super::encodings::unmarked;
+use super::encodings::without_marks;
 use super::operators::sorted;
 use super::python::{Dict, List, Outcome, TOO_LARGE, bounded, deep_size, is_float, items, members, refuse};
 use super::{Builtin, Call, json};
@@ -28,7 +28,7 @@ pub(super) const FILTERS: &[Builtin] = &[
         dump,
     ),
     Builtin("from_yaml", "", |call| {
-        let input = unmarked(call);
+        let input = without_marks(call);
         let Some(text) = input.as_str() else { return Ok(input) };
         if text.trim().is_empty() {
             return Ok(().into());
@@ -83,7 +83,7 @@ fn dump(call: &Call<'_>) -> Outcome {
     };
 
     deep_size(call.input, 0)?;
-    writer.value(&unmarked(call))?;
+    writer.value(&without_marks(call))?;
     writer.events.extend([Event::document_end(!call.flag("explicit_end")), Event::stream_end()]);
 
     let width = if call.get("width").is_some() { call.limit("width")? } else { 80 };
