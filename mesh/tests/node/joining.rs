@@ -16,7 +16,7 @@ async fn a_removed_machine_is_cut_off_and_returns_only_when_it_is_accepted() {
     let (web1, web2) =
         (fleet.machines("web1", "first good").await, fleet.machines("web2", "first good").await);
     for file in ["machine.nk", "provisioner-broker", "engine.creds"] {
-        assert_eq!(fs::metadata(web1.folders[0].join(file)).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::metadata(web1.directories[0].join(file)).unwrap().permissions().mode() & 0o777, 0o600);
     }
     fleet.run("remove web1").await;
     assert!(fleet.login("web1", "web1").await.is_err());
@@ -94,7 +94,7 @@ async fn machines_renew_their_logins_even_after_they_expired_or_the_signing_keys
     let mut fleet = Fleet::with_app(2, Value::Null).await;
     fleet.mesh.restart("serve", "serve --login-lifetime 10").await.unwrap();
     let machines = fleet.machines("web[1-2]", "first good").await;
-    eventually("a renewal", || machines.folders[0].join("engine/login.jwt").exists().then_some(())).await;
+    eventually("a renewal", || machines.directories[0].join("engine/login.jwt").exists().then_some(())).await;
     fleet.mesh.kill("serve").await;
     Fleet::until(0, async || fleet.connections("web").await).await;
     fleet.assign("@web", "expired", Value::Null).await;
@@ -138,7 +138,7 @@ async fn only_a_machine_with_a_provider_follows_all_assignments() {
     .await;
     fleet.run("machine add web1 --provider db").await;
     fleet.run(r#"bind web2 shop sql {"state":"bound","user":"shop"}"#).await;
-    for folder in &machines.folders {
+    for folder in &machines.directories {
         eventually("both sides know each other", || {
             fs::read_to_string(folder.join("root/out")).ok()?.find("shop")
         })

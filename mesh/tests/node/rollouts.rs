@@ -21,7 +21,7 @@ fn policy(max_parallel: usize) -> Value {
 /// written in any second.
 fn assert_limit(machines: &EmulatedMachines, since: SystemTime, limit: usize) {
     let times = machines.written_after(since);
-    assert_eq!(times.len(), machines.folders.len());
+    assert_eq!(times.len(), machines.directories.len());
     for window in times.windows(limit + 1) {
         // The clock for files is less precise.
         assert!(window[limit] >= window[0] + Duration::from_millis(980), "{window:?}");

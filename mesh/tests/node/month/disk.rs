@@ -61,7 +61,7 @@ impl Month {
     pub(super) fn disks(&self) -> Disks {
         let running = self.machines.running.iter();
         running
-            .map(|(name, machine)| (name.clone(), read_disk(&machine.folders[0].join("root"), "")))
+            .map(|(name, machine)| (name.clone(), read_disk(&machine.directories[0].join("root"), "")))
             .collect()
     }
 

@@ -173,7 +173,7 @@ impl Month {
         self.machine_event(MachineEvent::Join).await;
 
         let began = Instant::now();
-        let file = self.machines.running[&name].folders[0].join(format!("root{MOVING}"));
+        let file = self.machines.running[&name].directories[0].join(format!("root{MOVING}"));
         while !file.exists() {
             self.keep_waiting(began, "the new machine has no files").await;
         }

@@ -93,7 +93,7 @@ impl Month {
 
         let watcher = FileWatcher::start(RULES);
         for machine in self.machines.running.values() {
-            watcher.watch(&machine.folders[0]);
+            watcher.watch(&machine.directories[0]);
         }
         let (word, last, code) = if is_bad { ("bad", "first", 1) } else { ("second", "second", 0) };
         let command = Command::plain(format!("config set @all port number {word} --wait"));
@@ -116,7 +116,7 @@ impl Month {
 
     fn write_item_folder(&self) {
         for machine in self.machines.running.values() {
-            let check = machine.folders[0].join("commands/wall-healthy");
+            let check = machine.directories[0].join("commands/wall-healthy");
             if !fs::exists(&check).unwrap() {
                 let script = format!("#!/bin/sh\n! grep -q bad \"${{0%/*}}/../root{RULES}\"\n");
                 write_with_mode(&check, script, 0o755);

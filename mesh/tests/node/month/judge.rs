@@ -159,7 +159,7 @@ impl Month {
         let newest = words.map(|(_, word)| number_in(word)).max().unwrap_or_default();
 
         for outcast in self.machines.outcasts.iter().filter(|outcast| outcast.last_change < newest) {
-            let history = &histories[&outcast.machine.folders[0]];
+            let history = &histories[&outcast.machine.directories[0]];
             let mut words = history.iter().flat_map(|file| file.split_whitespace());
             let holds = words.all(|word| number_in(word) <= outcast.last_change);
             let evidence =

@@ -130,7 +130,7 @@ impl Month {
                 continue;
             }
 
-            let folder = self.machines.running.get(name).map(|machine| &machine.folders[0]);
+            let folder = self.machines.running.get(name).map(|machine| &machine.directories[0]);
             let contents = folder.map(|folder| after[folder][before[folder].len() - 1..].to_vec());
             self.claims.push(Claim { name: name.to_owned(), asked, contents: contents.unwrap_or_default() });
         }

@@ -56,7 +56,7 @@ impl Fleet {
     /// Starts machines and waits until their files have this content.
     pub async fn machines(&self, names: &str, content: &str) -> EmulatedMachines {
         let machines = self.mesh.machines(names).await.unwrap();
-        for some in (1..machines.folders.len()).step_by(100) {
+        for some in (1..machines.directories.len()).step_by(100) {
             Self::until(true, async || machines.count(content) >= some).await;
         }
         Self::all_have(&machines, content).await;
@@ -64,7 +64,7 @@ impl Fleet {
     }
 
     pub async fn all_have(machines: &EmulatedMachines, content: &str) {
-        Self::until((content, machines.folders.len()), async || (content, machines.count(content))).await;
+        Self::until((content, machines.directories.len()), async || (content, machines.count(content))).await;
     }
 
     /// Like [`eventually_equals`], for expensive checks.
