@@ -167,7 +167,7 @@ pub struct AcceptArgs {
 
 pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
     let _lock = Site::open(&site_args.site)?.lock()?;
-    let key = site_args.operator().await?.accept(&args.node, args.key).await?;
+    let key = Box::pin(site_args.operator().await?.accept(&args.node, args.key)).await?;
     out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
     Ok(Exit::Success)
 }

@@ -155,7 +155,7 @@ impl NodeState {
 
             match (want, &manifest) {
                 (NeededValue::Config(name), Some(manifest)) => {
-                    self.select_value(module, name, manifest, state)?
+                    self.select_value(module, name, manifest, state)?;
                 }
                 (NeededValue::Vault(name), _) if is_usable => secrets.push(name),
                 _ => {}

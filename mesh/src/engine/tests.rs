@@ -69,7 +69,7 @@ impl Machine {
     }
 
     fn declare(&mut self, module: &str, files: Vec<DeclaredFile>) {
-        let plan = EnginePlan { files: Some(files), ..plan(module, "p", 1) };
+        let plan = EnginePlan { files: Some(files), ..plan_of(module, "p", 1) };
         self.declared.insert(module.to_owned(), Arc::new(plan));
     }
 
