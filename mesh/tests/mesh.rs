@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::broker::entries::read_entries;
 use quartermaster_mesh::broker::fetch::Fetcher;
 use quartermaster_mesh::error::MeshError;
@@ -26,12 +26,12 @@ use crate::support::MeshBroker;
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 
 fn client() -> Account {
-    Account::Provisioner { node: "web1".to_owned() }
+    Account::Client { node: "web1".to_owned() }
 }
 
 struct Mesh {
     broker: MeshBroker,
-    controller: Bus,
+    controller: BrokerConnection,
     signer: SigningNkey,
 }
 

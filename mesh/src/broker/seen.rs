@@ -53,7 +53,7 @@ struct SeenState {
     removed: BTreeSet<String>,
     /// The last version of each secret.
     secrets: BTreeMap<String, u64>,
-    /// The last revision from which the files of each module were filled.
+    /// The last revision from which the files of each module were rendered.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     revisions: BTreeMap<String, RenderedRevision>,
     /// For each module that reads secrets or items.
@@ -62,7 +62,7 @@ struct SeenState {
     /// The keys whose present entries are refused for their age, with the digests of these entries.
     #[serde(skip)]
     replayed: BTreeMap<String, Digest>,
-    /// Unknown members, which a newer version of the client may have written.
+    /// Unknown fields, which a newer version of the client may have written.
     #[serde(flatten)]
     other: SeenMembers,
     #[serde(skip)]
@@ -83,7 +83,7 @@ pub(crate) struct RenderedRevision {
     pub secrets: TextId,
 }
 
-/// What the files of a module were filled from. All digests are derived with the machine's key for digests.
+/// What the files of a module were rendered from. All digests are derived with the machine's key for digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RenderedInputs {
     /// Its own secrets, by name.
@@ -145,7 +145,7 @@ impl SeenState {
     }
 }
 
-/// Takes a map out of the file's members. What is invalid is left out, and counted in `unreadable`.
+/// Takes a map out of the file's fields. What is invalid is left out, and counted in `unreadable`.
 fn entries<T: DeserializeOwned>(
     members: &mut SeenMembers,
     name: &str,
@@ -436,8 +436,8 @@ mod tests {
 
     #[test]
     fn what_was_seen_is_there_in_the_next_run() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let seen = Seen::open(file.clone());
         seen.note_highest("config", 42);
         seen.note_secret("own/forge/pw", 3);
@@ -451,8 +451,8 @@ mod tests {
 
     #[test]
     fn entries_of_a_newer_version_are_kept_and_the_others_are_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let newer = r#"{"secrets":{"a":{"epoch":2},"b":7},"buckets":{"config":{"highest":42}},"removed":{"a":1},"leases":[1]}"#;
         let list = r#"{"serials":[1],"buckets":{"config":{"highest":42}}}"#;
         let none = (None, None);
@@ -472,9 +472,9 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_read_is_not_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
-        // Reading a folder as a file fails for every user, including root.
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
+        // Reading a directory as a file fails for every user, including root.
         fs::create_dir(&file).unwrap();
         let seen = Seen::open(file.clone());
         seen.note_secret("c", 1);
@@ -485,8 +485,8 @@ mod tests {
 
     #[test]
     fn in_a_restored_bucket_old_entries_are_told_from_those_set_afterwards() {
-        let folder = tempfile::tempdir().unwrap();
-        let seen = Seen::open(folder.path().join("seen.json"));
+        let directory = tempfile::tempdir().unwrap();
+        let seen = Seen::open(directory.path().join("seen.json"));
         assert!(!seen.is_outdated("b", "a", 9, 100));
         assert!(!seen.is_outdated("b", "a", 9, 100), "the same once more");
         assert!(seen.is_outdated("b", "a", 5, 50), "restored");
@@ -496,8 +496,8 @@ mod tests {
 
     #[test]
     fn an_old_entry_is_not_believed_after_a_signed_removal() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let pins = [public_of(&SEED)];
         let seen = Seen::open(file.clone());
         let verify_entry = |seen: &Seen, entry: &StreamEntry| seen.verify_entry(&pins, "web1.forge", entry);

@@ -1,5 +1,4 @@
-//! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its
-//! modules.
+//! `quartermaster-mesh node …`: runs the client that renders a machine's files, and shows the state of its modules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -240,9 +239,12 @@ fn unknown(module: &str, status: &Status) -> String {
 }
 
 fn status_text(status: &Status) -> String {
-    let bus = if status.connected { "connected" } else { "not connected to a broker" };
-    let mut lines =
-        vec![format!("{}: {bus}, {}", status.node, counted(status.modules.len(), "module", "modules"))];
+    let connection = if status.connected { "connected" } else { "not connected to a broker" };
+    let mut lines = vec![format!(
+        "{}: {connection}, {}",
+        status.node,
+        counted(status.modules.len(), "module", "modules")
+    )];
     if let Some(refused) = &status.refused {
         lines.push(format!("  broker: {}", shown(refused)));
     }

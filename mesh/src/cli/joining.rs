@@ -58,8 +58,8 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
     let mesh = broker.address();
     // With `--choria`, machines prove their names with their Choria credentials, and need only the address.
     let Some(names) = args.names.clone() else {
-        let [servers, pin, login] = MeshAddress::CHORIA_KEYS;
-        let mut settings = json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login});
+        let [servers, pin, join_jwt] = MeshAddress::CHORIA_KEYS;
+        let mut settings = json!({servers: mesh.servers, pin: mesh.pin, join_jwt: mesh.join_jwt});
         if let Some((settings, ca)) = settings.as_object_mut().zip(mesh.ca) {
             settings.insert(MeshAddress::CHORIA_CA_KEY.to_owned(), json!(ca));
         }
@@ -167,7 +167,7 @@ pub struct AcceptArgs {
 
 pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
     let _lock = Site::open(&site_args.site)?.lock()?;
-    let key = site_args.operator().await?.accept(&args.node, args.key).await?;
+    let key = Box::pin(site_args.operator().await?.accept(&args.node, args.key)).await?;
     out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
     Ok(Exit::Success)
 }

@@ -18,7 +18,7 @@ use super::rollout;
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::control::members::members;
 use crate::control::state::{RolloutView, removed_machines};
-use crate::control::status_poll::{Condition, Finding, MachineReplies, MeshStatus, Standing, status_poll};
+use crate::control::status_poll::{Condition, Finding, MachineReplies, MemberState, MeshStatus, status_poll};
 use crate::error::MeshError;
 use crate::operator::{Operator, Selection};
 
@@ -82,7 +82,7 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
 
 pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError> {
     let (members, _) = members(&operator.connections.state).await?;
-    let members = members.iter().map(|member| (member.node().to_owned(), Standing::of(member))).collect();
+    let members = members.iter().map(|member| (member.node().to_owned(), MemberState::of(member))).collect();
     let replicas = operator.broker.settings.replicas;
     MeshStatus::gather(
         &operator.connections,
@@ -101,8 +101,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
         "services" => status.services.values().any(Option::is_some),
-        // `views` lacks the offline machines that were invited to come and go, the *ephemeral* ones. They
-        // only count if no other machine is left.
+        // `views` lacks the ephemeral machines that are offline. They only count if no other machine is left.
         "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
         "failed" if !status.rolled_back_secrets.is_empty() => true,
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
@@ -110,7 +109,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
     Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })
 }
 
-/// For example `applied 12   failed 1`. Only the first state is shown even with a count of zero.
+/// For example `applied 12 failed 1`. Only the first state is shown even with a count of zero.
 fn count_line<'a>(counts: impl IntoIterator<Item = (&'a str, usize)>) -> String {
     let mut shown = Vec::new();
     for (name, count) in counts {
@@ -175,7 +174,7 @@ fn screen(status: &MeshStatus) -> Screen {
         count: group.machines.len(),
         labels: [group.module.clone(), group.state.name().to_owned()],
         example: format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason),
-        fix: group.remedy.clone(),
+        fix: group.fix.clone(),
     });
 
     let mut notes = Vec::new();
@@ -191,12 +190,12 @@ fn screen(status: &MeshStatus) -> Screen {
             notes.push((name, status.remark(name).to_owned()));
             continue;
         };
-        let remedy = problem.command.as_deref().unwrap_or(match name {
+        let command = problem.command.as_deref().unwrap_or(match name {
             "serve" => "where `serve` runs: systemctl status quartermaster-mesh",
             "vault" => "where the vault runs: systemctl status quartermaster-vault",
             _ => "read the logs of the brokers",
         });
-        troubles.push((format!("{name}: {}", problem.what), remedy.to_owned()));
+        troubles.push((format!("{name}: {}", problem.what), command.to_owned()));
     }
 
     Screen {

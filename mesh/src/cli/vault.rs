@@ -16,7 +16,7 @@ use super::arrival::UncheckedArgs;
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
 use super::vault_route::SocketArgs;
-use crate::broker::BusSettings;
+use crate::broker::ConnectionSettings;
 use crate::cli::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
@@ -265,7 +265,7 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {
             match trim.read(name, io::stdin().lock(), "") {
                 Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
-                Err(error) => return fail(&error),
+                Err(error) => return fail(&error.to_string()),
             }
         }
         Some(VaultCommand::Set { files, now, trim, socket, .. }) => match trim.read_files(files) {
@@ -307,7 +307,7 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     block_on(socket.ask(request.into(), json, wait, out))
 }
 
-/// Completes the arguments from the operator's folder.
+/// Completes the arguments from the site directory.
 fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
     let site_args = SiteArgs { site: args.site.clone(), servers: None };
     let broker = site_args.own_broker().map_err(|error| match error {
@@ -350,7 +350,11 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         store: args.store.store.clone(),
         key_file: key_file(&args.store),
         options: args.options.clone(),
-        bus: BusSettings { servers, account: Account::Vault, credentials: args.credentials.clone() },
+        connection: ConnectionSettings {
+            servers,
+            account: Account::Vault,
+            credentials: args.credentials.clone(),
+        },
         external,
         metrics,
         trust: args.trust.clone(),

@@ -13,13 +13,13 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Digest, Plan, Planned, read_validators};
 use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_proto::{FieldError, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::task::JoinSet;
 
 use super::lookup::Consumers;
 use super::module::Module;
 use super::{Node, OwnAssignment};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
@@ -29,18 +29,18 @@ use crate::broker::seen::Seen;
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows the assignments. `pins` are the trusted public keys: if there are any, only entries signed with
-/// one of them count. A machine that got its login from the command `join` has a `membership`. That login may
-/// only read the machine's own assignments; see [`follow_consumers`].
+/// one of them count. A machine that got its credentials from the command `join` has a `membership`. Its JWT
+/// may only read the machine's own assignments; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Option<Arc<Membership>>,
 ) -> Result<(), String> {
     let is_pinned = !pins.is_empty();
     let reads_all = membership.is_none();
     let only_node = if reads_all { None } else { Some(node.name.as_str()) };
-    let mut watcher = AssignmentWatcher::new(bus, only_node, pins, node.seen.clone());
+    let mut watcher = AssignmentWatcher::new(connection, only_node, pins, node.seen.clone());
 
     // Both become `None` when the whole bucket has been read once.
     let mut loading = Some(BTreeSet::new());
@@ -66,7 +66,7 @@ pub(super) async fn follow_assignments(
     }
 }
 
-/// Tells the membership whether this node has a provider, which needs a login that may read all assignments.
+/// Tells the membership whether this node has a provider, which needs a JWT that may read all assignments.
 fn publish_provider(node: &Node, membership: &Membership) {
     let is_provider = |plan: &Plan| !plan.contents.provides.is_empty();
 
@@ -78,15 +78,15 @@ fn publish_provider(node: &Node, membership: &Membership) {
 /// On a machine that has joined: follows all assignments while it has a provider.
 pub(super) async fn follow_consumers(
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Arc<Membership>,
     seen: Seen,
 ) -> Result<(), String> {
     let mut provider = membership.provider.subscribe();
     while provider.wait_for(Option::is_some).await.is_ok() {
-        membership.wait_for_provider_login().await;
-        let mut watcher = AssignmentWatcher::new(bus.clone(), None, pins.clone(), seen.clone());
+        membership.wait_for_provider_role().await;
+        let mut watcher = AssignmentWatcher::new(connection.clone(), None, pins.clone(), seen.clone());
         let mut consumers = Some(Consumers::default());
 
         loop {
@@ -120,11 +120,11 @@ fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assig
 
     if loading.is_some() && *change == Assigned::Loaded {
         state.consumers = loading.take();
-        state.wake_readers(|_, want| matches!(want, Want::Consumers(_)));
+        state.wake_readers(|_, want| matches!(want, NeededValue::Consumers(_)));
     } else if loading.is_none() && !changed.is_empty() {
         state.wake_readers(|module, want| match want {
             // A provision is one service that a provider offers, such as a database.
-            Want::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
+            NeededValue::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
             _ => false,
         });
     }
@@ -184,7 +184,7 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
         // The bucket was lost or restored from a backup, so it may lack entries.
         Assigned::Restored { .. } => {
             report_missing(node);
-            // `Loaded` may be minutes away, and surveys are incomplete until the engine has been asked.
+            // `Loaded` may be minutes away, and status polls are incomplete until the engine has been asked.
             node.wake.removals.notify_one();
         }
     }

@@ -1,7 +1,7 @@
 //! Looks up the values that a module's templates read, without asking the broker.
 //!
-//! A [`Want`] names such a value. Config values, items and bound values come from the mirrors. Secrets and
-//! the lists of consumers have indexes of their own.
+//! Config values, items and bound values come from the mirrors. Secrets and the lists of consumers have indexes of
+//! their own.
 
 use bytes::Bytes;
 use quartermaster_mesh_proto::key::ConfigKey;
@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
 
 use super::NodeState;
@@ -19,20 +19,20 @@ use crate::logged::OrLog as _;
 
 impl NodeState {
     /// Returns what is known of a value that a module of this node reads.
-    pub(super) fn find(&self, module: &str, want: &Want) -> ValueState {
+    pub(super) fn find(&self, module: &str, want: &NeededValue) -> ValueState {
         self.try_find(module, want).unwrap_or_else(ValueState::Missing)
     }
 
-    fn try_find(&self, module: &str, want: &Want) -> Result<ValueState, MissingReason> {
+    fn try_find(&self, module: &str, want: &NeededValue) -> Result<ValueState, MissingReason> {
         let refused = |reason| Ok(ValueState::Refused { reason, retry_at: None });
 
         let value = match want {
-            Want::Config(name) => match Json::from_bucket(self.config(module, name)?) {
+            NeededValue::Config(name) => match Json::from_bucket(self.config(module, name)?) {
                 Ok(value) => StoredValue::Json(value),
                 Err(error) => return refused(error.to_string()),
             },
-            Want::Vault(name) => return Ok(self.secrets.get(name)),
-            Want::Bound { provider, provision, local } => {
+            NeededValue::Vault(name) => return Ok(self.secrets.get(name)),
+            NeededValue::Bound { provider, provision, local } => {
                 let key = key::bound_key(&self.node, module, provision, local.as_deref());
                 let key = key.map_err(|_| MissingReason::NotLoaded)?;
                 match Bound::read(self.mirror(Kind::Bound, provider)?.get(&key)?) {
@@ -43,8 +43,8 @@ impl NodeState {
                     }
                 }
             }
-            Want::Collection(name) => self.collection(name)?,
-            Want::Consumers(provision) => {
+            NeededValue::Collection(name) => self.collection(name)?,
+            NeededValue::Consumers(provision) => {
                 let consumers = self.consumers.as_ref().ok_or(MissingReason::NotLoaded)?;
                 StoredValue::Consumers(consumers.of(&self.node, &(module.to_owned(), provision.clone())))
             }
@@ -55,7 +55,7 @@ impl NodeState {
     /// Returns the valid items of one of this node's collections.
     fn collection(&self, name: &str) -> Result<StoredValue, MissingReason> {
         let mirror = self.mirror(Kind::Collected, "")?;
-        // Until all items are known, the collection would be filled without some of them.
+        // Until all items are known, the collection would be rendered without some of them.
         if !mirror.is_loaded {
             return Err(mirror.why());
         }
@@ -103,8 +103,8 @@ impl NodeState {
             .collect()
     }
 
-    /// Returns the local copy of the bucket with values of this kind. The registry is the mesh's table of
-    /// these buckets. `provider` is empty except for bound values.
+    /// Returns the local copy of the bucket with values of this kind. `provider` is empty except for bound
+    /// values.
     fn mirror(&self, kind: Kind, provider: &str) -> Result<&Mirror, MissingReason> {
         let bucket = self.registry.bucket(kind, provider);
         bucket.and_then(|bucket| self.mirrors.get(&(kind, bucket))).ok_or(MissingReason::NotLoaded)

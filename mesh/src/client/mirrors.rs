@@ -18,14 +18,14 @@ use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource, VaultSource
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::{Kind, esc, key, unesc};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::lookup::RegistryView;
 use super::{Node, NodeState};
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, StreamEntry};
+use crate::broker::{BrokerConnection, StreamEntry};
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);
@@ -133,7 +133,7 @@ impl Mirror {
 }
 
 /// Mirrors exactly the buckets that the registry names and modules need.
-pub(super) async fn mirror_buckets(node: Arc<Node>, bus: Bus) -> Result<(), String> {
+pub(super) async fn mirror_buckets(node: Arc<Node>, connection: BrokerConnection) -> Result<(), String> {
     let keys = format!("{}.>", esc(&node.name));
     let mut watchers: BTreeMap<Bucket, BucketWatcher> = BTreeMap::new();
 
@@ -144,7 +144,7 @@ pub(super) async fn mirror_buckets(node: Arc<Node>, bus: Bus) -> Result<(), Stri
         for bucket in wanted {
             watchers.entry(bucket).or_insert_with_key(|bucket| {
                 node.state().mirrors.insert(bucket.clone(), Mirror::default());
-                BucketWatcher::new(bus.clone(), &bucket.1, &keys, node.seen.clone())
+                BucketWatcher::new(connection.clone(), &bucket.1, &keys, node.seen.clone())
             });
         }
 
@@ -191,7 +191,7 @@ fn wanted_buckets(node: &Node) -> BTreeSet<Bucket> {
     let providers: BTreeSet<&str> = state
         .wants()
         .filter_map(|want| match want {
-            Want::Bound { provider, .. } => Some(provider.as_str()),
+            NeededValue::Bound { provider, .. } => Some(provider.as_str()),
             _ => None,
         })
         .collect();
@@ -284,21 +284,26 @@ impl NodeState {
                     return;
                 }
 
-                self.wake_reader(&module, |want| matches!(want, Want::Config(wanted) if *wanted == name));
+                self.wake_reader(
+                    &module,
+                    |want| matches!(want, NeededValue::Config(wanted) if *wanted == name),
+                );
                 if was_loaded && self.is_assigned(&module) {
                     self.announcements.insert((module, Some(name)));
                 }
             }
             Kind::Collected => {
                 let Some([_, collection, _]) = key::parts::<3>(key) else { return };
-                self.wake_readers(|_, want| matches!(want, Want::Collection(name) if *name == collection));
+                self.wake_readers(
+                    |_, want| matches!(want, NeededValue::Collection(name) if *name == collection),
+                );
             }
             _ => {
                 // The key of a bound value begins with the node and the module that consumes it.
                 let Some(module) = key.split('.').nth(1).and_then(unesc) else {
                     return;
                 };
-                self.wake_reader(&module, |want| matches!(want, Want::Bound { .. }));
+                self.wake_reader(&module, |want| matches!(want, NeededValue::Bound { .. }));
             }
         }
     }
@@ -314,8 +319,12 @@ impl NodeState {
 
 /// Mirrors the registry. If there are `pins`, the trusted public keys, only entries and removals signed with
 /// one of them count.
-pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicNkey>) -> Result<(), String> {
-    let mut watcher = BucketWatcher::new(bus.clone(), key::REGISTRY, ">", node.seen.clone());
+pub(super) async fn mirror_registry(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    pins: Vec<PublicNkey>,
+) -> Result<(), String> {
+    let mut watcher = BucketWatcher::new(connection.clone(), key::REGISTRY, ">", node.seen.clone());
     let mut entries: BTreeMap<Kind, RegistryEntry> = BTreeMap::new();
     // Modules only get a complete registry, because a part of it may lack the kinds that they read.
     let mut is_complete = false;
@@ -324,7 +333,7 @@ pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicN
         for event in watcher.next().await {
             match event {
                 BucketEvent::Put { key, entry, .. } => {
-                    match read_registry_entry(&node.seen, &bus.trusted(&pins), &key, entry) {
+                    match read_registry_entry(&node.seen, &connection.trusted(&pins), &key, entry) {
                         Ok(Some(entry)) => {
                             entries.insert(entry.kind, entry);
                         }

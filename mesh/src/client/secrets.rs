@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::restore::UsedVersions;
 use quartermaster_mesh_proto::revision::SecretContext;
 use quartermaster_mesh_proto::vault::SecretName;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::sync::mpsc;
 
 use super::lookup::ValueState;
@@ -29,7 +29,7 @@ use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
 use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node, NodeState};
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, StreamEvent, watch};
+use crate::broker::{BrokerConnection, StreamEvent, watch};
 use crate::signer::SigningNkey;
 
 /// Capacity of the channel for the vault's change notifications.
@@ -60,8 +60,8 @@ pub(super) struct Secrets {
 }
 
 /// The secrets among the values that a module reads.
-fn names(wants: &BTreeSet<Want>) -> impl Iterator<Item = &SecretName> {
-    wants.iter().filter_map(|want| if let Want::Vault(name) = want { Some(name) } else { None })
+fn names(wants: &BTreeSet<NeededValue>) -> impl Iterator<Item = &SecretName> {
+    wants.iter().filter_map(|want| if let NeededValue::Vault(name) = want { Some(name) } else { None })
 }
 
 /// The name under which [`Seen`] has the [`SecretContext::source_version`] of a secret for these groups.
@@ -145,8 +145,8 @@ impl Secrets {
         now: Moment,
         module: &str,
         revision: u64,
-        before: &BTreeSet<Want>,
-        after: &BTreeSet<Want>,
+        before: &BTreeSet<NeededValue>,
+        after: &BTreeSet<NeededValue>,
     ) {
         for name in names(before) {
             if let Some(users) = self.users.get_mut(name) {
@@ -271,7 +271,10 @@ impl NodeState {
     fn wake_users(&self, changed: &BTreeSet<SecretName>) {
         let users = changed.iter().filter_map(|name| self.secrets.users.get(name)).flat_map(BTreeMap::keys);
         for module in users {
-            self.wake_reader(module, |want| matches!(want, Want::Vault(name) if changed.contains(name)));
+            self.wake_reader(
+                module,
+                |want| matches!(want, NeededValue::Vault(name) if changed.contains(name)),
+            );
         }
     }
 }
@@ -326,13 +329,17 @@ impl Node {
 
 /// Requests secrets from the vault and follows its change notifications. Each start of this task uses a new
 /// decryption key, which exists only in memory.
-pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Result<(), String> {
-    let client = VaultClient::new(bus.clone(), key);
+pub(super) async fn ask_vault(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    key: SigningNkey,
+) -> Result<(), String> {
+    let client = VaultClient::new(connection.clone(), key);
     let now = node.timers.now();
     node.state().secrets.start_over(now);
 
     let mut open = FuturesUnordered::new();
-    let mut connects = bus.connects();
+    let mut connects = connection.connects();
 
     // There is nothing to watch until the registry names a vault.
     let mut source: Option<VaultSource> = None;
@@ -347,7 +354,7 @@ pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Re
                 let (out, receiver) = mpsc::channel(QUEUE);
                 changes = receiver;
                 watching = match &source {
-                    Some(source) => watch(bus.clone(), client.changes(source), out).boxed(),
+                    Some(source) => watch(connection.clone(), client.changes(source), out).boxed(),
                     None => pending().boxed(),
                 };
             }
@@ -409,7 +416,7 @@ mod tests {
 
     struct TestSecrets {
         secrets: Secrets,
-        wants: BTreeMap<String, BTreeSet<Want>>,
+        wants: BTreeMap<String, BTreeSet<NeededValue>>,
     }
 
     impl TestSecrets {
@@ -421,7 +428,7 @@ mod tests {
 
         /// The module reads exactly these secrets. Returns the number of requests that this causes.
         fn want(&mut self, module: &str, names: &[&str], revision: u64) -> usize {
-            let after = names.iter().map(|name| Want::Vault(name.parse().unwrap())).collect();
+            let after = names.iter().map(|name| NeededValue::Vault(name.parse().unwrap())).collect();
             let before = self.wants.insert(module.to_owned(), after).unwrap_or_default();
             self.secrets.want(NOW, module, revision, &before, &self.wants[module]);
             self.requests()

@@ -1,5 +1,5 @@
-//! A database of what the engine did: the files it wrote, the folders it created, and the programs it still
-//! has to notify.
+//! A database of what the engine did: the files it wrote, the directories it created, and the programs it still has
+//! to notify.
 //!
 //! [`EngineDatabase`] has all of it in memory, and [`DatabaseStore`] commits each change to disk before it
 //! applies it there. A row that can't be read is set aside, and doesn't keep the engine from starting.
@@ -22,6 +22,7 @@ pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use edits::read_edit;
 pub(crate) use history::{DatabaseBatch, DisplacedFile, FileEntry, FileHistory, FileState, Original};
 use quartermaster_common::durable;
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::plan::{Format, Managed, OnChange, WriteMode};
 use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
 use redb::{
@@ -36,8 +37,8 @@ use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
 use self::units::{UNITS, write_units};
-use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
+use crate::engine::plan::DeclaredAttributes;
 use crate::format::NewerFormat;
 
 /// A file that the engine wrote, or that already had the requested content.
@@ -118,10 +119,10 @@ pub(crate) enum DatabaseChange {
         /// `None` deletes the record.
         record: Option<Box<FileRecord>>,
     },
-    /// Adds or removes a folder that the engine created.
-    Folder {
+    /// Adds or removes a directory that the engine created.
+    Directory {
         path: FilePath,
-        /// False if the folder was removed.
+        /// False if the directory was removed.
         is_ours: bool,
     },
     Pending(PendingAction),
@@ -158,22 +159,22 @@ impl fmt::Display for UnreadableRow {
     }
 }
 
-/// All records about files, folders and pending actions.
+/// All records about files, directories and pending actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineDatabase {
     files: BTreeMap<FilePath, FileRecord>,
     /// What is needed to take each file back, such as the original that it replaced.
     histories: BTreeMap<FilePath, FileHistory>,
     /// By module: the files as they were while it had a version that could not be written, for example for
-    /// lack of a value. A rollback to that version can't fill them, so it takes them from here.
+    /// lack of a value. A rollback to that version can't render them, so it takes them from here.
     checkpoints: BTreeMap<String, Vec<Checkpoint>>,
     /// By module: the change that is under way.
     changes: BTreeMap<String, ChangeRecord>,
-    folders: BTreeSet<FilePath>,
+    directories: BTreeSet<FilePath>,
     pending: BTreeMap<(String, OnChange), u64>,
     /// By the unit in an `on-change` action: its state before the last action, and that action's job.
     units: BTreeMap<String, UnitRecord>,
-    /// Rows that couldn't be read when the ledger was opened.
+    /// Rows that couldn't be read when the database was opened.
     pub unreadable: Vec<UnreadableRow>,
 }
 
@@ -187,11 +188,11 @@ impl EngineDatabase {
             DatabaseChange::File { path, record: None } => {
                 self.files.remove(&path);
             }
-            DatabaseChange::Folder { path, is_ours: true } => {
-                self.folders.insert(path);
+            DatabaseChange::Directory { path, is_ours: true } => {
+                self.directories.insert(path);
             }
-            DatabaseChange::Folder { path, is_ours: false } => {
-                self.folders.remove(&path);
+            DatabaseChange::Directory { path, is_ours: false } => {
+                self.directories.remove(&path);
             }
             DatabaseChange::Pending(PendingAction { module, action, number }) => {
                 self.pending.insert((module, action), number);
@@ -214,17 +215,17 @@ impl EngineDatabase {
         self.files.iter()
     }
 
-    /// Folders that the engine created, deepest first.
-    pub(crate) fn folders(&self) -> impl Iterator<Item = &FilePath> {
-        self.folders.iter().rev()
+    /// Directories that the engine created, deepest first.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &FilePath> {
+        self.directories.iter().rev()
     }
 
-    /// True if the folder is declared, or a recorded file is below it, even if its record can't be read.
-    pub(crate) fn is_used(&self, folder: &FilePath) -> bool {
+    /// True if the directory is declared, or a recorded file is below it, even if its record can't be read.
+    pub(crate) fn is_used(&self, directory: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
-        self.file(folder).is_some_and(|record| record.write == WriteMode::Directory)
-            || self.files.keys().any(|path| path.is_below(folder.as_str()))
-            || unreadable.any(|path| path.is_below(folder.as_str()))
+        self.file(directory).is_some_and(|record| record.write == WriteMode::Directory)
+            || self.files.keys().any(|path| path.is_below(directory.as_str()))
+            || unreadable.any(|path| path.is_below(directory.as_str()))
     }
 
     pub(crate) fn pending_of(&self, module: &str) -> Vec<PendingAction> {
@@ -254,14 +255,14 @@ impl EngineDatabase {
     }
 }
 
-/// Page cache size. Small, because the ledger is also held in memory.
+/// Page cache size. Small, because the database is also held in memory.
 const CACHE_BYTES: usize = 4 << 20;
 
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
-const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
+const DIRECTORIES: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
 /// Pending actions: the number by module and action.
-const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+const PENDING: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
 /// Copies of rows that this version can't read, by table and key. They are kept even if the original row is
 /// overwritten.
 const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
@@ -277,8 +278,14 @@ pub enum DatabaseError {
     },
     #[error("could not create the engine's database at {path}")]
     File { path: String, source: std::io::Error },
+    #[error("the file's previous values cannot be decrypted with {}", key.display())]
+    Decrypt { key: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Newer(#[from] NewerFormat),
+    #[error("the operation failed unexpectedly")]
+    Panicked,
+    #[error(transparent)]
+    Canceled(tokio::task::JoinError),
 }
 
 impl<E: Into<redb::Error>> From<E> for DatabaseError {
@@ -318,8 +325,8 @@ impl DatabaseStore {
         // Opening a table for writing creates it if it is missing.
         let transaction = handle.begin_write()?;
         transaction.open_table(FILES)?;
-        transaction.open_table(FOLDERS)?;
-        transaction.open_table(OWED)?;
+        transaction.open_table(DIRECTORIES)?;
+        transaction.open_table(PENDING)?;
         transaction.open_table(UNREADABLE)?;
         transaction.open_table(TAKEN)?;
         transaction.open_table(HISTORIES)?;
@@ -426,8 +433,8 @@ impl DatabaseStore {
         changes: &[DatabaseChange],
     ) -> Result<(), DatabaseError> {
         let mut files = transaction.open_table(FILES)?;
-        let mut folders = transaction.open_table(FOLDERS)?;
-        let mut pending = transaction.open_table(OWED)?;
+        let mut directories = transaction.open_table(DIRECTORIES)?;
+        let mut pending = transaction.open_table(PENDING)?;
         let mut taken = transaction.open_table(TAKEN)?;
         let mut key = TakenKey::beside(&self.path);
 
@@ -445,11 +452,11 @@ impl DatabaseStore {
                     files.remove(path.as_str())?;
                     taken.remove(path.as_str())?;
                 }
-                DatabaseChange::Folder { path, is_ours: true } => {
-                    folders.insert(path.as_str(), ())?;
+                DatabaseChange::Directory { path, is_ours: true } => {
+                    directories.insert(path.as_str(), ())?;
                 }
-                DatabaseChange::Folder { path, is_ours: false } => {
-                    folders.remove(path.as_str())?;
+                DatabaseChange::Directory { path, is_ours: false } => {
+                    directories.remove(path.as_str())?;
                 }
                 DatabaseChange::Pending(PendingAction { module, action, number }) => {
                     pending.insert((module.as_str(), json(action)?.as_str()), number)?;
@@ -492,7 +499,7 @@ fn read(handle: &Database, file: &Path) -> Result<EngineDatabase, DatabaseError>
 
     let mut database = EngineDatabase::default();
     database.read_files(&transaction, file)?;
-    database.read_folders(&transaction)?;
+    database.read_directories(&transaction)?;
     database.read_pending(&transaction)?;
     database.read_histories(&transaction)?;
     database.read_checkpoints(&transaction)?;
@@ -516,7 +523,7 @@ impl EngineDatabase {
                 let mut record: Box<FileRecord> =
                     serde_json::from_str(text).map_err(|error| error.to_string())?;
                 if let Some(sealed) = sealed {
-                    record.taken = key.open(sealed.value())?;
+                    record.taken = key.open(sealed.value()).map_err(|error| causes(&error))?;
                 }
                 Ok(DatabaseChange::File { path, record: Some(record) })
             });
@@ -534,11 +541,11 @@ impl EngineDatabase {
         Ok(())
     }
 
-    fn read_folders(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
-        for row in transaction.open_table(FOLDERS)?.iter()? {
+    fn read_directories(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
+        for row in transaction.open_table(DIRECTORIES)?.iter()? {
             let (key, _) = row?;
             match file_path(key.value()) {
-                Ok(path) => self.apply(DatabaseChange::Folder { path, is_ours: true }),
+                Ok(path) => self.apply(DatabaseChange::Directory { path, is_ours: true }),
                 Err(why) => self.unreadable.push(UnreadableRow {
                     table: "folders",
                     key: key.value().to_owned(),
@@ -552,7 +559,7 @@ impl EngineDatabase {
     }
 
     fn read_pending(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
-        for row in transaction.open_table(OWED)?.iter()? {
+        for row in transaction.open_table(PENDING)?.iter()? {
             let (key, number) = row?;
             let (module, action) = key.value();
             let number = number.value();

@@ -1,11 +1,12 @@
-//! Notifies programs of changes: restarts or reloads systemd units and runs commands.
-//! Commands come from the allowed folder and run without a shell, with an empty environment.
+//! Notifies programs of changes: restarts or reloads systemd units and runs commands. Commands come from the
+//! allowed directory and run without a shell, with an empty environment.
 //!
 //! A plan names one such action for each file that needs it. systemd is called through `systemctl`; on a
 //! machine without systemd, actions on units are skipped.
 
 mod group;
 
+use crate::engine::database::DatabaseError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_common::child::{find_program, system_tool};
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
 use quartermaster_mesh_proto::rollout::ProgramHealth;
 use tokio::io::AsyncReadExt as _;
@@ -35,6 +37,12 @@ pub enum ActionError {
     Skipped(String),
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<DatabaseError> for ActionError {
+    fn from(error: DatabaseError) -> Self {
+        Self::Failed(causes(&error))
+    }
 }
 
 /// Why a command failed.
@@ -62,7 +70,7 @@ impl CommandFailure {
 
 /// Runs actions through systemd and the allowed commands.
 pub struct SystemRunner {
-    /// The folder of allowed commands. Without one, no command can be run.
+    /// The directory of allowed commands. Without one, no command can be run.
     commands: Option<PathBuf>,
     pub(super) units: UnitManager,
 }
@@ -115,7 +123,7 @@ impl SystemRunner {
             OnChange::Reload { unit, start } => (unit, false, *start),
         };
 
-        // Without a ledger, nothing is remembered between two actions.
+        // Without a database, nothing is remembered between two actions.
         let job = UnitJob {
             units: &self.units,
             unit: &full_unit_name(unit),
@@ -159,7 +167,7 @@ impl SystemRunner {
         health
     }
 
-    /// Runs a command, given by its path or by its name in the folder of allowed commands.
+    /// Runs a command, given by its path or by its name in the directory of allowed commands.
     pub(super) async fn command(
         &self,
         words: &[String],
@@ -167,11 +175,11 @@ impl SystemRunner {
         kind: CommandKind,
     ) -> Result<(), CommandFailure> {
         let mut words = words.to_vec();
-        if let Some(folder) = &self.commands
+        if let Some(directory) = &self.commands
             && let Some(program) = words.first_mut()
         {
             // `join` leaves an absolute path as it is.
-            *program = folder.join(&*program).to_string_lossy().into_owned();
+            *program = directory.join(&*program).to_string_lossy().into_owned();
         }
 
         let command = allowed_command(self.commands.as_deref(), &words)?;
@@ -260,7 +268,7 @@ const OUTPUT_WAIT: Duration = Duration::from_secs(1);
 const BUSY_TRIES: u32 = 25;
 const BUSY_WAIT: Duration = Duration::from_millis(20);
 
-/// Returns the reason if a command is not allowed. Without the folder of allowed commands, none is.
+/// Returns the reason if a command is not allowed. Without the directory of allowed commands, none is.
 fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     let Some(allowed) = allowed else {
         return Some("the engine is not allowed to run commands: start it with --commands");
@@ -277,7 +285,7 @@ fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     None
 }
 
-/// Runs a command from the folder `allowed` and waits until it exits.
+/// Runs a command from the directory `allowed` and waits until it exits.
 async fn run_allowed(allowed: Option<&Path>, words: &[String]) -> Result<(), ActionError> {
     let failed = |failure: CommandFailure| ActionError::Failed(failure.reason);
     let command = allowed_command(allowed, words).map_err(failed)?;

@@ -9,7 +9,7 @@ use quartermaster_common::durable;
 /// Permission bits that a key file may have.
 const PRIVATE: u32 = 0o600;
 /// Mode of a credential that systemd passes to a service user with an ACL. The group bits show the mask of
-/// the ACL; only the service user can access the folder.
+/// the ACL; only the service user can access the directory.
 const SYSTEMD_CREDENTIAL: u32 = 0o440;
 
 /// Writes a file of the user. One that exists keeps its mode, and also its content if the disk is full.
@@ -24,13 +24,13 @@ pub(crate) fn write_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Returns true if only the owner can access a key file with these permission bits, or if it is a systemd
 /// credential of this service.
 pub(crate) fn is_private(path: &Path, mode: u32) -> bool {
-    let credentials_folder = std::env::var_os("CREDENTIALS_DIRECTORY");
-    is_private_among(path, mode, credentials_folder.as_deref().map(Path::new))
+    let credentials_directory = std::env::var_os("CREDENTIALS_DIRECTORY");
+    is_private_among(path, mode, credentials_directory.as_deref().map(Path::new))
 }
 
-fn is_private_among(path: &Path, mode: u32, credentials_folder: Option<&Path>) -> bool {
+fn is_private_among(path: &Path, mode: u32, credentials_directory: Option<&Path>) -> bool {
     let is_owner_only = mode & !PRIVATE == 0;
-    let is_credential = path.parent().is_some_and(|folder| Some(folder) == credentials_folder);
+    let is_credential = path.parent().is_some_and(|directory| Some(directory) == credentials_directory);
     is_owner_only || (is_credential && mode == SYSTEMD_CREDENTIAL)
 }
 

@@ -1,9 +1,8 @@
 //! Changes the list of revoked keys on the broker, and sends it to the broker's accounts.
 //!
-//! Operators share this access list as a signed entry, and each keeps a copy in their folder. It takes effect
-//! when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the
-//! service's keys, a number that grows whenever they are replaced. Those keys are derived from the
-//! controller's key.
+//! Operators share this access list as a signed entry, and each keeps a copy in their directory. It takes effect
+//! when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the service's
+//! keys, a number that grows whenever they are replaced. Those keys are derived from the controller's key.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,25 +20,25 @@ use serde_json::Value;
 
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
-use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
+use super::{Intent, MAX_JWT_SECONDS, OwnBroker, prepare_service};
+use crate::broker::auth::{Connections, connect, unverified_claims};
 use crate::broker::entries::{get_in_any_format, load, load_readable, save};
-use crate::broker::login::{Connections, connect, unverified_claims};
 use crate::broker::request::stream_config;
-use crate::broker::{BrokerError, Bus, Credentials};
+use crate::broker::{BrokerConnection, BrokerError, Credentials};
 use crate::control::members::{
     ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts,
 };
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
 
-/// How often other copies of the folder may have replaced the service's keys since this one was used.
+/// How often other copies of the directory may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;
 /// How long a command waits for a broker that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for the brokers of a cluster to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What may differ between the broker's JWT of an account and this folder's.
+/// What may differ between the broker's JWT of an account and this directory's.
 #[derive(Default, Deserialize)]
 struct AccountClaims {
     iat: i64,
@@ -54,17 +53,17 @@ struct AccountKeys {
 }
 
 impl OwnBroker {
-    /// Connects with the service's logins, and creates the buckets of a new broker. If the broker has other
-    /// service keys than this folder, the older side catches up; for [`Intent::Read`], only in memory.
+    /// Connects with the service's JWTs, and creates the buckets of a new broker. If the broker has other
+    /// service keys than this directory, the older side catches up; for [`Intent::Read`], only in memory.
     pub(crate) async fn connect(&mut self, intent: Intent) -> Result<Connections, MeshError> {
         let began = Instant::now();
         let mut has_caught_up = false;
         let connections = loop {
             match self.service().connect(false).await {
-                Err(MeshError::Away { .. }) if began.elapsed() < START_TIMEOUT => {
+                Err(MeshError::Unreachable { .. }) if began.elapsed() < START_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                Err(MeshError::Login { .. }) if !has_caught_up => {
+                Err(MeshError::CredentialsRefused { .. }) if !has_caught_up => {
                     has_caught_up = true;
                     self.match_generations(intent).await?;
                 }
@@ -111,14 +110,14 @@ impl OwnBroker {
         Ok(())
     }
 
-    async fn connect_system(&self) -> Result<Bus, MeshError> {
+    async fn connect_system(&self) -> Result<BrokerConnection, MeshError> {
         let key = SigningNkey::generate();
-        let login = self.user_of("system", &Account::System, key.public(), Value::Null);
-        let credentials = Credentials::new(&key, login).trusting(self.ca.as_ref());
+        let jwt = self.user_of("system", &Account::System, key.public(), Value::Null);
+        let credentials = Credentials::new(&key, jwt).trusting(self.ca.as_ref());
         Ok(connect(&self.servers, Account::System, credentials).await?)
     }
 
-    async fn newest_claims(&self, system: &Bus) -> Result<AccountClaims, MeshError> {
+    async fn newest_claims(&self, system: &BrokerConnection) -> Result<AccountClaims, MeshError> {
         let jwts = account_jwts(system, &self.account_id("mesh")).await?;
         let claims = jwts.iter().map(|jwt| unverified_claims::<AccountClaims>(jwt));
         Ok(claims.max_by_key(|claims| claims.iat).unwrap_or_default())
@@ -136,7 +135,7 @@ impl OwnBroker {
         (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(is_trusted)
     }
 
-    /// The list of revoked keys as this folder knows it.
+    /// The list of revoked keys as this directory knows it.
     pub(super) fn signed_access(&self) -> SignedText {
         self.controller.sign_record(purpose::ACCESS, &self.access())
     }
@@ -153,12 +152,12 @@ impl OwnBroker {
         }
     }
 
-    /// Changes the list on the broker by compare-and-swap, together with what only this folder knows. The
+    /// Changes the list on the broker by compare-and-swap, together with what only this directory knows. The
     /// brokers then close the connections that are no longer allowed. That works even if their stores are
     /// full.
     pub(crate) async fn update(
         &mut self,
-        state: &Bus,
+        state: &BrokerConnection,
         change: impl Fn(&mut AccessList),
     ) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
@@ -167,10 +166,10 @@ impl OwnBroker {
         let pins: Vec<_> = self.settings.former.into_iter().chain([self.controller.public()]).collect();
         let own = self.settings.access.clone();
 
-        // These machines got logins for a name while the broker had lost its real owner. Their keys are
-        // revoked for as long as a login can last.
+        // These machines got JWTs for a name while the broker had lost its real owner. Their keys are revoked
+        // for as long as a JWT can last.
         let displaced: Vec<JoinRequest> = load_readable(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
-        let until = now().seconds() + MAX_LOGIN_SECONDS;
+        let until = now().seconds() + MAX_JWT_SECONDS;
         let has_next_key = self.site.dir.join(NEXT).exists();
 
         // A failure to store the list is only returned after the brokers have received the accounts.
@@ -182,7 +181,7 @@ impl OwnBroker {
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
 
             // Accounts that a retired key signs would keep the brokers from starting with the new one. Only
-            // the folder that is replacing the key, and so has the file `NEXT`, may go on.
+            // the directory that is replacing the key, and so has the file `NEXT`, may go on.
             let is_retired =
                 stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()));
             if is_retired && !has_next_key {
@@ -238,7 +237,7 @@ impl OwnBroker {
         self.save()?;
         let access = self.access();
         send_accounts(&system, &access).await?;
-        // The `state` connection has a login of the old generation, which the brokers now refuse.
+        // The `state` connection has a JWT of the old generation, which the brokers now refuse.
         if own.generation != access.list.generation {
             self.write_files()?;
             return saved;
@@ -250,7 +249,9 @@ impl OwnBroker {
 }
 
 /// The list on the broker as far as it can be read, and its revision, or why it must not be replaced.
-async fn stored_list(state: &Bus) -> Result<(Option<SignedText>, Result<u64, BrokerError>), BrokerError> {
+async fn stored_list(
+    state: &BrokerConnection,
+) -> Result<(Option<SignedText>, Result<u64, BrokerError>), BrokerError> {
     let Some(entry) = get_in_any_format(state, MEMBERS, ACCESS).await? else { return Ok((None, Ok(0))) };
 
     let signed = entry.value.as_deref().map(decode).transpose();
@@ -264,8 +265,8 @@ async fn stored_list(state: &Bus) -> Result<(Option<SignedText>, Result<u64, Bro
 /// Another operator may have sent a newer list just before ours, which was updated at `sent`. This sends the
 /// stored list until there is no newer one.
 async fn send_newer_lists(
-    system: &Bus,
-    state: &Bus,
+    system: &BrokerConnection,
+    state: &BrokerConnection,
     pins: &[PublicNkey],
     mut sent: i64,
 ) -> Result<(), MeshError> {

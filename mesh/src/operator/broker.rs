@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{ServeSettings, Site, SiteSettings};
-use crate::broker::login::{MachineRole, unverified_claims};
+use crate::broker::auth::{MachineRole, unverified_claims};
 use crate::broker::{BrokerCa, Credentials};
 use crate::control::members::{AccessList, FOREVER};
 use crate::error::MeshError;
@@ -48,7 +48,7 @@ const MAX_JOIN: i64 = 32 * 1024;
 pub struct BrokerSettings {
     pub trust: JoinTrust,
     pub replicas: usize,
-    /// The revoked keys, the epoch and the generation, as this folder last saw them. The broker has the
+    /// The revoked keys, the epoch and the generation, as this directory last saw them. The broker has the
     /// original.
     #[serde(flatten)]
     pub access: AccessList,
@@ -71,7 +71,7 @@ impl MachineRole {
     }
 
     /// Signs the JWT of a machine's key, valid for this many seconds.
-    pub(crate) fn login(
+    pub(crate) fn sign_jwt(
         self,
         service: &ServeSettings,
         epoch: u32,
@@ -94,8 +94,7 @@ impl MachineRole {
         // built for a plain name that is then replaced.
         const NAME: &str = "MACHINE-NAME";
         let node = NAME.to_owned();
-        let account =
-            if self == Self::Engine { Account::Engine { node } } else { Account::Provisioner { node } };
+        let account = if self == Self::Engine { Account::Engine { node } } else { Account::Client { node } };
 
         let mut grant = account.joined_grant(self == Self::Provider);
         for subject in grant.publish.iter_mut().chain(&mut grant.subscribe) {
@@ -189,14 +188,14 @@ impl OwnBroker {
         user(&self.key(&format!("users of {name}")), account, key, more)
     }
 
-    /// What a machine needs to join, with a login that all share and that only allows requests for logins.
+    /// What a machine needs to join, with a JWT that all share and that only allows requests for JWTs.
     pub fn address(&self) -> MeshAddress {
         let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
-        let login = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
+        let join_jwt = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
         MeshAddress {
             servers: self.servers.clone(),
             pin: self.controller.public(),
-            login,
+            join_jwt,
             ca: self.ca.clone(),
         }
     }
@@ -205,7 +204,7 @@ impl OwnBroker {
     /// a new generation makes a stolen copy useless.
     pub fn service(&self) -> ServeSettings {
         let key = self.service_key("service");
-        let login = |name, account| {
+        let jwt = |name, account| {
             let issuer = json!({"issuer_account": self.account_id(name)});
             user(&self.service_key(name), &account, key.public(), issuer)
         };
@@ -217,10 +216,10 @@ impl OwnBroker {
             replicas: self.settings.replicas,
             account: self.account_id("mesh"),
             signer: self.service_key("scopes"),
-            mesh_login: login("mesh", Account::Service),
-            state_login: login("state", Account::State),
+            mesh_jwt: jwt("mesh", Account::Service),
+            state_jwt: jwt("state", Account::State),
             // Not signed with a key of the generation, which a restored broker may not know.
-            system_login: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
+            system_jwt: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
             key,
             broker_ca: self.ca.clone(),
         }
@@ -244,7 +243,7 @@ impl OwnBroker {
         }
 
         if name == "system" {
-            // The system logins of `serve` don't end with their generation, so each old one is revoked.
+            // The system JWTs of `serve` don't end with their generation, so each old one is revoked.
             revoked.extend(
                 (0..access.generation).map(|old| (self.key(&format!("service {old}")).public(), FOREVER)),
             );
@@ -259,7 +258,7 @@ impl OwnBroker {
                 keys.extend(MachineRole::ALL.map(|role| role.scope(&self.service_key("scopes"), epoch)));
             }
 
-            // The login for joining that the controller's next key has issued must be valid already.
+            // The JWT for joining that the controller's next key has issued must be valid already.
             if let Some(next) = &access.succession
                 && next.pin != self.controller.public()
             {
@@ -281,14 +280,14 @@ impl OwnBroker {
         self.site.remember(&SiteSettings { broker: Some(self.settings.clone()), ..self.site.settings()? })
     }
 
-    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker.
+    /// Adds JWTs to the keys in the directory and writes the files of the service, the vault and the broker.
     /// Returns the path of `nats.conf`.
     pub(super) fn write_files(&self) -> Result<PathBuf, MeshError> {
         let site = &self.site;
         for account in site.accounts()? {
             let key = SigningNkey::read(&site.path_of(&account))?;
-            let login = self.user_of("mesh", &account, key.public(), Value::Null);
-            site.update_credentials(&account, Credentials::new(&key, login), self.ca.as_ref())?;
+            let jwt = self.user_of("mesh", &account, key.public(), Value::Null);
+            site.update_credentials(&account, Credentials::new(&key, jwt), self.ca.as_ref())?;
         }
 
         let format = if self.ca.is_some() { format::SERVICE_WITH_CA } else { format::CURRENT };

@@ -4,8 +4,8 @@
 //! both decisions are signed with the controller's key. The records can also be exported to a file, a
 //! [`MemberCache`], and written back when the broker has lost them.
 //!
-//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was
-//! restored from a backup. `has_its_keys` checks that a machine owns the keys in its request.
+//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was restored from
+//! a backup.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::rollout::{ServiceRequest, SignedText};
 use quartermaster_mesh_proto::signature::verify;
 
-use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::broker::Bus;
+use super::{MAX_JWT_SECONDS, Operator};
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{get_in_any_format, load, load_all, serial_after};
 use crate::control::members::{
     ACCESS, Access, AccessList, MemberCache, UNMERGED, dated_members, delete_records, erase, member_key,
@@ -30,7 +30,7 @@ use crate::error::MeshError;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;
-/// How long a revocation outlasts the longest login, for a renewal at that moment and for clocks that differ.
+/// How long a revocation outlasts the longest JWT, for a renewal at that moment and for clocks that differ.
 const REVOCATION_MARGIN_SECONDS: i64 = 86_400;
 
 impl Operator {
@@ -82,11 +82,8 @@ impl Operator {
         })?;
 
         if key.is_none() {
-            self.broker
-                .settings
-                .trust
-                .verify(&request, &[self.store.pin], now())
-                .map_err(MeshError::refused)?;
+            let verified = self.broker.settings.trust.verify(&request, &[self.store.pin], now());
+            verified.map_err(|error| MeshError::refused(error.to_string()))?;
         }
 
         // The old keys of a removed machine are revoked too, in case `remove` was interrupted.
@@ -140,7 +137,7 @@ impl Operator {
         // filling the broker's store, so that its record can't be saved.
         let unreadable_list = match self.revoke(&members).await {
             Ok(()) => None,
-            Err(error @ (MeshError::Newer(_) | MeshError::Fault(_))) => Some(error),
+            Err(error @ (MeshError::Newer(_) | MeshError::Invalid(_))) => Some(error),
             Err(error) => return Err(error),
         };
         stream::iter(&members)
@@ -227,7 +224,7 @@ impl Operator {
     }
 
     /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
-    /// operator's folder that the broker has lost.
+    /// site directory that the broker has lost.
     pub(crate) async fn export_members(&self, earlier: &MemberCache) -> Result<Vec<u8>, MeshError> {
         let state = &self.connections.state;
         let mut member_cache = MemberCache::new(&[self.store.pin]);
@@ -259,7 +256,7 @@ impl Operator {
     }
 
     async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {
-        let until = now().seconds() + MAX_LOGIN_SECONDS + REVOCATION_MARGIN_SECONDS;
+        let until = now().seconds() + MAX_JWT_SECONDS + REVOCATION_MARGIN_SECONDS;
         let revoke = |list: &mut AccessList| {
             for member in members {
                 list.revoke(member.request.keys.client, until);
@@ -271,7 +268,10 @@ impl Operator {
 }
 
 /// A machine's record and its revision. Its keys are all that a removal needs, so any format will do.
-async fn member_to_remove(state: &Bus, node: &str) -> Result<Option<(MeshMember, u64)>, MeshError> {
+async fn member_to_remove(
+    state: &BrokerConnection,
+    node: &str,
+) -> Result<Option<(MeshMember, u64)>, MeshError> {
     let Some(entry) = get_in_any_format(state, MEMBERS, &member_key(node)).await? else { return Ok(None) };
     let Some(value) = entry.value else { return Ok(None) };
     Ok(Some((decode(&value)?, entry.revision)))

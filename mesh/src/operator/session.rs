@@ -14,8 +14,8 @@ use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
 use quartermaster_mesh_proto::restore::ModuleLoss;
 
 use super::{OwnBroker, prepare_service, publish_archive, register};
+use crate::broker::auth::Connections;
 use crate::broker::entries::{get, read_entries, serial_after};
-use crate::broker::login::Connections;
 use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
@@ -33,7 +33,7 @@ const SERVE_PAUSE: Duration = Duration::from_millis(250);
 /// What a command connects for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// Nothing is converted, repaired or saved, neither on the broker nor in the operator's folder.
+    /// Nothing is converted, repaired or saved, neither on the broker nor in the site directory.
     Read,
     Change,
 }
@@ -233,8 +233,8 @@ impl Operator {
         Ok(())
     }
 
-    /// The folder's copy of the public key with which values are encrypted for the vault, unless the registry
-    /// has one. Another operator may have replaced it.
+    /// The directory's copy of the public key with which values are encrypted for the vault, unless the
+    /// registry has one. Another operator may have replaced it.
     pub(crate) async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
@@ -249,6 +249,6 @@ impl Operator {
 
 impl OwnBroker {
     pub(super) fn copy(&self) -> StateCopy {
-        StateCopy::new(&self.site.dir.join(StateCopy::FOLDER))
+        StateCopy::new(&self.site.dir.join(StateCopy::DIRECTORY))
     }
 }

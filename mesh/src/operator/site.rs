@@ -1,5 +1,5 @@
-//! The operator's folder: the controller's key, a key for each account, and the broker configuration
-//! generated from them.
+//! The site directory: the controller's key, a key for each account, and the broker configuration generated from
+//! them.
 //!
 //! A mesh's own broker trusts JWTs, so keys must be revoked there. Any other broker has a list of all keys in
 //! its configuration, and refuses those that are no longer in it.
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::broker::{BrokerSettings, OwnBroker};
 use super::certificates::tls_settings;
-use crate::broker::{BrokerCa, BusSettings, Credentials};
+use crate::broker::{BrokerCa, ConnectionSettings, Credentials};
 use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
@@ -32,13 +32,13 @@ const BROKER: &str = "broker.conf";
 /// Accounts that every mesh has.
 pub(super) const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
 
-/// The operator's folder. Only the owner can read the keys in it.
+/// The site directory. Only the owner can read the keys in it.
 #[derive(Debug, Clone)]
 pub struct Site {
     pub(super) dir: PathBuf,
 }
 
-/// Settings that are stored in the folder.
+/// Settings that are stored in the directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct SiteSettings {
@@ -57,7 +57,7 @@ pub struct SiteSettings {
 }
 
 impl SiteSettings {
-    /// The version of a folder with these settings.
+    /// The version of a directory with these settings.
     const fn format(&self) -> u64 {
         match (&self.broker_ca, &self.broker) {
             (Some(_), _) => format::SITE_WITH_CA,
@@ -68,7 +68,7 @@ impl SiteSettings {
 }
 
 impl Site {
-    /// Creates the folder, or adds what is missing in it.
+    /// Creates the directory, or adds what is missing in it.
     pub fn create(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
         site.check_format()?;
@@ -96,9 +96,9 @@ impl Site {
         if exists { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
     }
 
-    /// Refuses the folder of a later release. The version in the settings is that of the whole folder; with
-    /// an own broker, it is that of the state on the broker. Earlier releases wrote none, and their folders
-    /// need no conversion.
+    /// Refuses the directory of a later release. The version in the settings is that of the whole directory;
+    /// with an own broker, it is that of the state on the broker. Earlier releases wrote none, and their
+    /// directories need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
         let known = self.settings().map_or(format::SITE_WITH_CA, |settings| settings.format());
         Ok(format::check_file_up_to(known, &self.dir.join(SETTINGS), format::MEMBER)?)
@@ -128,12 +128,12 @@ impl Site {
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }
 
-    /// Returns all accounts that have a key in the folder, sorted by name.
+    /// Returns all accounts that have a key in the directory, sorted by name.
     pub fn accounts(&self) -> Result<Vec<Account>, MeshError> {
-        let folder = self.dir.join(ACCOUNTS);
+        let directory = self.dir.join(ACCOUNTS);
         let mut names = Vec::new();
-        for entry in fs::read_dir(&folder).map_err(MeshError::read(&folder))? {
-            let entry = entry.map_err(MeshError::read(&folder))?;
+        for entry in fs::read_dir(&directory).map_err(MeshError::read(&directory))? {
+            let entry = entry.map_err(MeshError::read(&directory))?;
             names.extend(entry.file_name().into_string());
         }
 
@@ -146,8 +146,12 @@ impl Site {
         self.dir.join(ACCOUNTS).join(account.name())
     }
 
-    /// Returns the connection settings of an account. Fails if the folder has no valid credentials for it.
-    pub fn login(&self, account: &Account, servers: &str) -> Result<BusSettings, MeshError> {
+    /// Returns the connection settings of an account. Fails if the directory has no valid credentials for it.
+    pub fn connection_settings(
+        &self,
+        account: &Account,
+        servers: &str,
+    ) -> Result<ConnectionSettings, MeshError> {
         let path = self.path_of(account);
         if !path.try_exists().map_err(MeshError::read(&path))? {
             let help = match account {
@@ -160,7 +164,11 @@ impl Site {
         }
 
         Credentials::read(&path).map_err(|_| MeshError::NoSeed(path.clone()))?;
-        Ok(BusSettings { servers: servers.to_owned(), account: account.clone(), credentials: Some(path) })
+        Ok(ConnectionSettings {
+            servers: servers.to_owned(),
+            account: account.clone(),
+            credentials: Some(path),
+        })
     }
 
     /// Creates a key for an account that has none. Returns true if it was created.
@@ -238,8 +246,8 @@ impl Site {
 
         let path = self.path_of(account);
         let is_current = Credentials::read(&path).is_ok_and(|stored| {
-            let has_login = credentials.jwt.is_none() || stored.jwt == credentials.jwt;
-            has_login && stored.broker_ca == credentials.broker_ca
+            let has_credentials = credentials.jwt.is_none() || stored.jwt == credentials.jwt;
+            has_credentials && stored.broker_ca == credentials.broker_ca
         });
         if is_current { Ok(()) } else { self.replace(&path, credentials.encode().as_bytes(), 0o600) }
     }
@@ -280,7 +288,7 @@ impl Site {
 pub struct User {
     /// The program that logs in. It determines the permissions.
     pub account: Account,
-    /// Public key for the login.
+    /// Public key for the JWT.
     pub key: PublicNkey,
 }
 
@@ -323,7 +331,7 @@ mod tests {
     use super::*;
 
     fn web1() -> Account {
-        Account::Provisioner { node: "web1.example".to_owned() }
+        Account::Client { node: "web1.example".to_owned() }
     }
 
     fn mode(path: &Path) -> u32 {
@@ -331,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_is_made_once_and_keeps_its_keys() {
+    fn the_directory_is_made_once_and_keeps_its_keys() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("mesh");
         assert!(matches!(Site::open(&dir), Err(MeshError::NoSite(_))));
@@ -367,14 +375,14 @@ mod tests {
     fn who_has_no_key_is_told_what_makes_one() {
         let dir = tempfile::tempdir().unwrap();
         let site = Site::create(dir.path()).unwrap();
-        let error = site.login(&web1(), "x").unwrap_err().to_string();
+        let error = site.connection_settings(&web1(), "x").unwrap_err().to_string();
         assert_eq!(
             error,
             "the account provisioner.web1=2Eexample has no credentials: create them with `quartermaster-mesh machine add NODE`"
         );
-        assert!(site.login(&Account::Vault, "x").is_ok());
+        assert!(site.connection_settings(&Account::Vault, "x").is_ok());
         fs::write(site.path_of(&Account::Vault), "x").unwrap();
-        assert!(matches!(site.login(&Account::Vault, "x"), Err(MeshError::NoSeed(_))));
+        assert!(matches!(site.connection_settings(&Account::Vault, "x"), Err(MeshError::NoSeed(_))));
     }
 
     #[test]

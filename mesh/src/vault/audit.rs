@@ -149,7 +149,7 @@ impl AuditLog {
     }
 
     /// Appends an entry for a rejected request. Only a limited number per account and minute is recorded,
-    /// because anyone with a login can send them.
+    /// because anyone with credentials can send them.
     pub(crate) fn write_rejected(&mut self, record: &AuditEntry, now: WallClock) -> io::Result<()> {
         let is_within_limit = self.rejections.count(&record.account, now);
         if is_within_limit { self.write(record) } else { Ok(()) }
@@ -212,8 +212,8 @@ mod tests {
 
     #[test]
     fn a_line_is_written_as_the_page_shows() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit");
         let mut audit = AuditLog::open(&path).unwrap();
         audit.write(&record()).unwrap();
         audit.write(&record()).unwrap();
@@ -223,11 +223,11 @@ mod tests {
 
     #[test]
     fn a_file_that_was_moved_is_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit");
         let mut audit = AuditLog::open(&path).unwrap();
         audit.write(&record()).unwrap();
-        fs::rename(&path, folder.path().join("old")).unwrap();
+        fs::rename(&path, directory.path().join("old")).unwrap();
         audit.reopen().unwrap();
         audit.write(&record()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), format!("{LINE}\n"));

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::store::{SecretValue, StorageError};
 use super::{ADMIN, SecretError, Vault};
-use crate::join::JoinTrust;
+use crate::join::{JoinTrust, ProofError};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
@@ -91,6 +91,17 @@ pub(crate) enum RequesterError {
     /// The request is a duplicate, or older than the start of the vault. Clients retry with a new request.
     #[error("the request was replayed")]
     Repeated,
+}
+
+/// Why the key of a member isn't registered.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MemberRefusal {
+    #[error("the machine's key was replaced or removed")]
+    RetiredKey,
+    #[error("the machine was previously registered with a different key")]
+    OtherKey,
+    #[error(transparent)]
+    Proof(ProofError),
 }
 
 /// Recent requests of each key, as signing time and the first 8 bytes of their hash.
@@ -187,7 +198,7 @@ impl Vault {
 
     /// Whether a machine has a key with which it can request secrets.
     pub(super) fn has_joined(&self, node: &str) -> bool {
-        self.store.has(&key_row(&Account::Provisioner { node: node.to_owned() }.name()))
+        self.store.has(&key_row(&Account::Client { node: node.to_owned() }.name()))
     }
 
     /// Registers an account's public key and replaces an earlier one.
@@ -195,7 +206,7 @@ impl Vault {
     /// # Errors
     /// If the account can't request values, or the key can't be stored.
     pub fn register(&mut self, account: &str, key: PublicNkey, now: WallClock) -> Result<(), SecretError> {
-        if !matches!(Account::parse(account), Ok(Account::Provisioner { .. } | Account::Provider { .. })) {
+        if !matches!(Account::parse(account), Ok(Account::Client { .. } | Account::Provider { .. })) {
             return Err(SecretError::Account(account.to_owned()));
         }
 
@@ -251,16 +262,16 @@ impl Vault {
 
     /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one
     /// that was ephemeral, is accepted with the machine's own proof; everything else needs the controller's
-    /// signature. The inner error is the reason for a refusal.
+    /// signature.
     pub(crate) fn update_member(
         &mut self,
         member: &MeshMember,
         trust: &JoinTrust,
         pins: &[PublicNkey],
         now: WallClock,
-    ) -> Result<Result<(), String>, SecretError> {
+    ) -> Result<Result<(), MemberRefusal>, SecretError> {
         let keys = &member.request.keys;
-        let account = Account::Provisioner { node: keys.node.clone() }.name();
+        let account = Account::Client { node: keys.node.clone() }.name();
         let ephemeral = ephemeral_row(&account);
         let is_current = self.key_of(&account)? == Some(keys.vault);
 
@@ -283,17 +294,17 @@ impl Vault {
         }
 
         let verified = if self.store.has(&retired_row(keys.vault)) {
-            Err("the machine's key was replaced or removed".to_owned())
+            Err(MemberRefusal::RetiredKey)
         } else if is_accepted {
             Ok(())
         } else if self.had_permanent_key(&account) {
-            Err("the machine was previously registered with a different key".to_owned())
+            Err(MemberRefusal::OtherKey)
         } else {
-            self.verify_proof(member, trust, pins, now)
+            self.verify_proof(member, trust, pins, now).map_err(MemberRefusal::Proof)
         };
-        if let Err(reason) = verified {
-            self.reject(Operation::Key, &account, AuditOutcome::Refused, &reason, now)?;
-            return Ok(Err(reason));
+        if let Err(refusal) = verified {
+            self.reject(Operation::Key, &account, AuditOutcome::Refused, &refusal.to_string(), now)?;
+            return Ok(Err(refusal));
         }
 
         if !is_accepted && member.request.is_ephemeral() {
@@ -318,7 +329,7 @@ impl Vault {
         trust: &JoinTrust,
         pins: &[PublicNkey],
         now: WallClock,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProofError> {
         if trust.verify(&member.request, pins, now).is_ok() {
             return Ok(());
         }
@@ -340,7 +351,7 @@ impl Vault {
     /// Removes the key of an ephemeral machine, and returns the names of its credentials. Other machines are
     /// left alone.
     pub(super) fn forget_machine(&mut self, node: &str, now: WallClock) -> Result<Vec<String>, SecretError> {
-        let account = Account::Provisioner { node: node.to_owned() }.name();
+        let account = Account::Client { node: node.to_owned() }.name();
         if !self.store.has(&ephemeral_row(&account)) {
             return Ok(Vec::new());
         }

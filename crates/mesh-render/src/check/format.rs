@@ -1,8 +1,8 @@
-//! Fills a template, and ensures that each value changes only its own setting.
+//! Renders a template, and ensures that each value changes only its own setting.
 //!
-//! If a plan declares the format of a text, the template is also filled with stand-ins: harmless numbers, one
-//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for
-//! example by closing a quote or by adding a line with another key, is refused.
+//! If a plan declares the format of a text, the template is also rendered with dummy values: harmless numbers, one
+//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for example
+//! by closing a quote or by adding a line with another key, is refused.
 //!
 //! A value is `written` with the quotes and escapes of its filter, and `meant` is what the program should
 //! read. The value of a collection consists of whole lines from several modules.
@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::secrets::{first_changed, remedy};
+use super::secrets::{first_changed, suggested_filter};
 use super::{CheckError, Meaning, ParsedTemplate};
 use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
@@ -21,13 +21,13 @@ use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
 
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
 /// in every format, quoted or not, and this one is too long to be in a template by chance.
-const STAND_IN: usize = 900_000_000;
-/// Prefix of all stand-ins, and their number of digits.
-const STAND_IN_START: &str = "900";
-const STAND_IN_DIGITS: usize = 9;
-/// First number of a second set of stand-ins. Settings that differ between the two sets contain a
+const DUMMY: usize = 900_000_000;
+/// Prefix of all dummy values, and their number of digits.
+const DUMMY_START: &str = "900";
+const DUMMY_DIGITS: usize = 9;
+/// First number of a second set of dummy values. Settings that differ between the two sets contain a
 /// placeholder.
-const OTHER_STAND_IN: usize = 800_000_000;
+const OTHER_DUMMY: usize = 800_000_000;
 
 /// The index of a value that cannot be written, and the reason.
 pub(super) type Refusal = (usize, &'static str);
@@ -42,13 +42,13 @@ pub(super) struct RenderContext<'a> {
 }
 
 impl RenderContext<'_> {
-    /// The text with stand-ins, from `first` on, for the values with these indexes. Collections may add
+    /// The text with dummy values, from `first` on, for the values with these indexes. Collections may add
     /// lines, so they have none.
     fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
         let mut texts: Vec<Cow<'_, [u8]>> = Vec::new();
         for (at, (value, kind)) in self.values.iter().enumerate() {
             if is_replaced(at) && *kind != Kind::Collected {
-                // A stand-in keeps what the value's filter puts around it, such as quotes.
+                // A dummy value keeps what the value's filter puts around it, such as quotes.
                 let [open, close] = &value.around;
                 let text = format!("{open}{}{}{close}", letter(self.format), first + at);
                 texts.push(Cow::Owned(text.into_bytes()));
@@ -60,15 +60,15 @@ impl RenderContext<'_> {
         self.template.join(texts.iter().map(|text| &**text))
     }
 
-    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
-        self.numbered(STAND_IN, is_replaced)
+    pub(crate) fn with_dummy_values(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
+        self.numbered(DUMMY, is_replaced)
     }
 
     pub(super) fn text(&self) -> Vec<u8> {
-        self.with_stand_ins(|_| false)
+        self.with_dummy_values(|_| false)
     }
 
-    /// Finds the first value that can't be written safely. `path` is that of the file.
+    /// Finds the first value that can't be written safely.
     pub(crate) fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
         if let Some(at) = self.first_spreading()? {
             return Ok(Some((at, "the value would change other settings or make the file invalid")));
@@ -80,15 +80,15 @@ impl RenderContext<'_> {
 
     /// The index of the first value that changes more than its own setting.
     fn first_spreading(&self) -> Result<Option<usize>, ManagedError> {
-        let template = settings(self.format, &self.with_stand_ins(|_| true))?;
-        let others = settings(self.format, &self.numbered(OTHER_STAND_IN, |_| true))?;
+        let template = settings(self.format, &self.with_dummy_values(|_| true))?;
+        let others = settings(self.format, &self.numbered(OTHER_DUMMY, |_| true))?;
         // Settings that are equal for both sets contain no placeholder and must not change.
         let is_fixed: Vec<bool> = template.iter().zip(&others).map(|(a, b)| a.value == b.value).collect();
 
         // Whether the settings are intact if the first `rendered` placeholders have their real values.
         let is_kept = |rendered: usize| {
             let values = self.values.get(..rendered).unwrap_or_default();
-            let found = settings(self.format, &self.with_stand_ins(|at| at >= rendered));
+            let found = settings(self.format, &self.with_dummy_values(|at| at >= rendered));
             found.is_ok_and(|found| is_alike(self.format, &template, &is_fixed, &found, values))
         };
         if is_kept(self.values.len()) {
@@ -112,7 +112,7 @@ impl RenderContext<'_> {
 }
 
 impl ParsedTemplate {
-    /// Fills the template with one value per placeholder, in order. `meanings` say where each comes from.
+    /// Renders the template with one value per placeholder, in order. `meanings` say where each comes from.
     ///
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
@@ -156,7 +156,7 @@ impl ParsedTemplate {
         Ok(filtered)
     }
 
-    /// Returns the filled text if it passes the checks of its format. `line` converts the position that a
+    /// Returns the rendered text if it passes the checks of its format. `line` converts the position that a
     /// placeholder has stored to its line in the template.
     fn verified(
         &self,
@@ -168,14 +168,14 @@ impl ParsedTemplate {
             return Ok(template.join(values.iter().map(|(value, _)| value.written.as_bytes())));
         };
 
-        let filling = RenderContext { format, template, values };
+        let context = RenderContext { format, template, values };
         // This applies `first_refusal`. If a secret's final line break is the cause, it is left out instead.
-        let (at, what) = match filling.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
+        let (at, what) = match context.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
             Ok(text) => return Ok(text),
             Err(refusal) => refusal,
         };
 
-        let Some((found, (value, kind))) = template.placeholders().zip(&filling.values).nth(at) else {
+        let Some((found, (value, kind))) = template.placeholders().zip(&context.values).nth(at) else {
             return Err(self.unreadable(ManagedError::Broken { format: format.as_text_str() }));
         };
         // The usual advice is to add a filter, which is of no use if the value has the right one already.
@@ -185,7 +185,7 @@ impl ParsedTemplate {
              filter `base64`"
                 .to_owned()
         } else {
-            remedy(
+            suggested_filter(
                 format,
                 self.jinja.is_some(),
                 has_line_break || found.filters.contains(&ValueFilter::Chomp),
@@ -211,14 +211,14 @@ impl ParsedTemplate {
             return Ok(());
         }
 
-        let filling =
+        let context =
             RenderContext { format, template: &self.template, values: self.inserted(meanings, &[])? };
-        let text = filling.with_stand_ins(|_| true);
+        let text = context.with_dummy_values(|_| true);
         settings(format, &text).map_err(|error| self.unreadable(error))?;
 
         // A `managed` text is merged into a file that has other keys too. If one value is the whole text,
         // there are no keys to merge yet.
-        let is_single_value = text.trim_ascii() == stand_in(format, 0).as_bytes();
+        let is_single_value = text.trim_ascii() == dummy_value(format, 0).as_bytes();
         if let Some(managed) = &self.managed
             && !is_single_value
         {
@@ -243,7 +243,7 @@ impl ParsedTemplate {
                 .collect(),
         };
 
-        let help = remedy(format, self.jinja.is_some(), false);
+        let help = suggested_filter(format, self.jinja.is_some(), false);
         found
             .iter()
             .map(|found| {
@@ -274,8 +274,8 @@ fn is_padded(value: &[u8]) -> bool {
     line.len() < value.len() && !line.contains(&b'\n')
 }
 
-/// Compares the settings of a filled text with those of its template, after replacing the stand-ins in the
-/// template's keys with values. A value may be a list or an object and have settings of its own. Fixed
+/// Compares the settings of a rendered text with those of its template, after replacing the dummy values in
+/// the template's keys with values. A value may be a list or an object and have settings of its own. Fixed
 /// settings must not change.
 fn is_alike(
     format: Format,
@@ -299,7 +299,7 @@ fn is_alike(
             return false;
         }
 
-        // The value is a list or an object, so its other members follow.
+        // The value is a list or an object, so its other fields follow.
         if is_nested {
             while found.next_if(|member| is_within(member)).is_some() {}
         }
@@ -308,7 +308,7 @@ fn is_alike(
     found.next().is_none()
 }
 
-/// Whether `path` begins with `prefix`, which is `template_path` with values in place of its stand-ins.
+/// Whether `path` begins with `prefix`, which is `template_path` with values in place of its dummy values.
 fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]) -> bool {
     // Some formats ignore the case of a key, and the difference between `_` and `-`.
     let normalized = |part: &str| part.trim().to_lowercase().replace('_', "-");
@@ -320,21 +320,21 @@ fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]
         })
 }
 
-/// Replaces the stand-ins in a text with the values for their indexes.
+/// Replaces the dummy values in a text with the values for their indexes.
 pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) -> Option<String>) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find(STAND_IN_START) {
+    while let Some(at) = rest.find(DUMMY_START) {
         let (before, from) = rest.split_at(at);
-        let number = from.get(..STAND_IN_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
-        let value = number.and_then(|number| value(number.checked_sub(STAND_IN)?));
+        let number = from.get(..DUMMY_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
+        let value = number.and_then(|number| value(number.checked_sub(DUMMY)?));
 
         if let Some(value) = value {
             out.push_str(before.strip_suffix(letter(format)).unwrap_or(before));
             out.push_str(&value);
-            rest = from.split_at(STAND_IN_DIGITS).1;
+            rest = from.split_at(DUMMY_DIGITS).1;
         } else {
-            // This is another number. A stand-in may still begin at one of its later digits.
+            // This is another number. A dummy value may still begin at one of its later digits.
             let (digit, after) = from.split_at(1);
             out.extend([before, digit]);
             rest = after;
@@ -343,11 +343,11 @@ pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) 
     out + rest
 }
 
-/// What a stand-in begins with. In several dialects of INI, no key begins with a digit.
+/// What a dummy value begins with. In several dialects of INI, no key begins with a digit.
 const fn letter(format: Format) -> &'static str {
     if format.is_ini() { "k" } else { "" }
 }
 
-pub(super) fn stand_in(format: Format, at: usize) -> String {
-    format!("{}{}", letter(format), STAND_IN + at)
+pub(super) fn dummy_value(format: Format, at: usize) -> String {
+    format!("{}{}", letter(format), DUMMY + at)
 }

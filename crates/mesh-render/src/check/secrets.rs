@@ -1,9 +1,9 @@
 //! Ensures that a program reads each secret as the text that is in the vault.
 //!
-//! The text of a file is parsed twice: once with stand-ins, harmless numbers, in place of the secrets, and
-//! once with the secrets. Putting the secrets into the settings of the first must give those of the second.
-//! Otherwise the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain
-//! `ini`, whose module names no dialect, is checked in every dialect that can read it.
+//! The text of a file is parsed twice: once with dummy values, harmless numbers, in place of the secrets, and once
+//! with the secrets. Putting the secrets into the settings of the first must give those of the second. Otherwise
+//! the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain `ini`, whose module
+//! names no dialect, is checked in every dialect that can read it.
 //!
 //! A secret is `written` with the escapes of its filter and the quotes `around` it; `meant` is what the
 //! program should read.
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::format::{RenderContext, restored, stand_in};
+use super::format::{RenderContext, dummy_value, restored};
 use crate::encoding::lossless;
 use crate::managed::{Setting, guessed_settings, settings};
 use crate::template::{Inserted, ValueFilter};
 
 /// What to write so that any value arrives. Filters keep a final line break, so a value that has one needs
 /// `chomp` first.
-pub(super) fn remedy(format: Format, is_jinja: bool, has_line_break: bool) -> String {
+pub(super) fn suggested_filter(format: Format, is_jinja: bool, has_line_break: bool) -> String {
     let enable = if is_jinja { "" } else { " and \"filters\":true" };
     let chomp = if has_line_break { "chomp|" } else { "" };
     let filter = match format {
@@ -51,16 +51,16 @@ enum Reading {
     Quoted,
 }
 
-/// The index of the first secret that would be read as something else. `path` is that of the file.
-pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<usize> {
+/// The index of the first secret that would be read as something else.
+pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<usize> {
     // With the filter `raw`, the author says that the secret is meant as syntax.
     let is_secret = |at: usize| {
-        filling
+        context
             .values
             .get(at)
             .is_some_and(|(value, kind)| *kind == Kind::Secret && value.filter != Some(ValueFilter::Raw))
     };
-    let secrets: BTreeMap<usize, &Inserted> = filling
+    let secrets: BTreeMap<usize, &Inserted> = context
         .values
         .iter()
         .enumerate()
@@ -68,16 +68,16 @@ pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<u
         .map(|(at, (value, _))| (at, value))
         .collect();
     // A block is lines of unknown syntax, so nothing says how its program reads them.
-    if secrets.is_empty() || filling.format == Format::Block {
+    if secrets.is_empty() || context.format == Format::Block {
         return None;
     }
 
-    let read = |text: &[u8]| match filling.format {
+    let read = |text: &[u8]| match context.format {
         Format::Ini => guessed_settings(text),
         format => vec![(format, settings(format, text).unwrap_or_default())],
     };
-    let expected = read(&filling.with_stand_ins(is_secret));
-    let found = read(&filling.text());
+    let expected = read(&context.with_dummy_values(is_secret));
+    let found = read(&context.text());
 
     let mut readings: BTreeMap<usize, Vec<(Format, Reading)>> = BTreeMap::new();
     for (format, expected) in &expected {
@@ -87,7 +87,7 @@ pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<u
             continue;
         }
 
-        // This dialect can read the text with stand-ins, but not with the secrets.
+        // This dialect can read the text with dummy values, but not with the secrets.
         let is_php = *format == Format::Php && points_to_php(path, expected);
         for (at, secret) in &secrets {
             if breaks_dialect(secret, *format, is_php) {
@@ -143,17 +143,17 @@ fn is_own_word(before: &str, after: &str) -> bool {
     starts_word && ends_word
 }
 
-/// The stand-in for the secret with this index, in the quotes of its filter.
-fn quoted_stand_in(format: Format, at: usize, secret: &Inserted) -> String {
+/// The dummy value for the secret with this index, in the quotes of its filter.
+fn quoted_dummy_value(format: Format, at: usize, secret: &Inserted) -> String {
     let [open, close] = &secret.around;
-    format!("{open}{}{close}", stand_in(format, at))
+    format!("{open}{}{close}", dummy_value(format, at))
 }
 
 /// Whether the quotes of a secret inside of a longer value are for a second reader, such as the shell that
 /// runs a command.
 fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) -> bool {
-    let quoted = quoted_stand_in(format, at, secret);
-    if quoted == stand_in(format, at) {
+    let quoted = quoted_dummy_value(format, at, secret);
+    if quoted == dummy_value(format, at) {
         return false;
     }
     let Some((before, after)) = setting.value.split_once(&quoted) else { return false };
@@ -165,14 +165,14 @@ fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) ->
     }
 }
 
-/// The secrets whose stand-ins are in a text, each with its index.
+/// The secrets whose dummy values are in a text, each with its index.
 fn secrets_in<'s>(
     format: Format,
     text: &str,
     secrets: &BTreeMap<usize, &'s Inserted>,
 ) -> Vec<(usize, &'s Inserted)> {
     let mut found = Vec::new();
-    // Only the search for stand-ins is needed here, not the restored text.
+    // Only the search for dummy values is needed here, not the restored text.
     restored(format, text, |at| {
         let secret = *secrets.get(&at)?;
         found.push((at, secret));
@@ -181,22 +181,22 @@ fn secrets_in<'s>(
     found
 }
 
-/// The value of a setting without the quotes that filters put around its stand-ins. Returns `None` if the
+/// The value of a setting without the quotes that filters put around its dummy values. Returns `None` if the
 /// program would take such quotes for a part of the value.
 fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &Inserted)]) -> Option<String> {
     let mut text = setting.value.clone();
     for (at, secret) in secrets.iter().filter(|(_, secret)| secret.filter.is_some()) {
-        let quoted = quoted_stand_in(format, *at, secret);
+        let quoted = quoted_dummy_value(format, *at, secret);
         let has_quotes = !secret.around.concat().is_empty() && text.contains(&quoted);
         if has_quotes && !is_nested(format, setting, *at, secret) {
             return None;
         }
-        text = text.replace(&quoted, &stand_in(format, *at));
+        text = text.replace(&quoted, &dummy_value(format, *at));
     }
     Some(text)
 }
 
-/// Compares the settings that have stand-ins for the secrets with those that have the secrets.
+/// Compares the settings that have dummy values for the secrets with those that have the secrets.
 fn compare(
     format: Format,
     expected: &[Setting],
@@ -214,8 +214,8 @@ fn compare(
 
         // The format has left the filter's quotes in the value, and there is no other text that they could be
         // meant for.
-        let is_whole = setting.value == stand_in(format, first);
-        if !is_whole && setting.value == quoted_stand_in(format, first, first_secret) {
+        let is_whole = setting.value == dummy_value(format, first);
+        if !is_whole && setting.value == quoted_dummy_value(format, first, first_secret) {
             note(first, Reading::Quoted);
             continue;
         }
@@ -239,7 +239,7 @@ fn compare(
             // A block of YAML ends with one line break, whether the secret has one or not.
             Some(found) => {
                 let is_yaml_block =
-                    format == Format::Yaml && setting.value.trim_end() == stand_in(format, first);
+                    format == Format::Yaml && setting.value.trim_end() == dummy_value(format, first);
                 found.value == text || (is_yaml_block && Some(&found.value) == meant(first).as_ref())
             }
             // Only leaves are listed, so the secret has become a list or an object. That is accepted if it is

@@ -1,9 +1,9 @@
 //! Recognises the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
 //! of other modules. The engine is told, so that no `validate` command can refuse them.
 //!
-//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a
-//! rollback if nothing else has changed since the last one. So the client keeps digests of what its files were
-//! filled from, also across a restart.
+//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a rollback
+//! if nothing else has changed since the last one. So the client keeps digests of what its files were rendered
+//! from, also across a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 
 use super::Module;
 use crate::broker::seen::{InputHistory, RenderedInputs};
@@ -79,10 +79,11 @@ impl Module {
     pub(super) fn inputs_of(
         &self,
         assigned: &OwnAssignment,
-        found: &BTreeMap<Want, ValueState>,
+        found: &BTreeMap<NeededValue, ValueState>,
     ) -> Option<RenderedInputs> {
-        let can_be_undone =
-            |want: &Want| matches!(want, Want::Vault(SecretName::Own { .. }) | Want::Collection(_));
+        let can_be_undone = |want: &NeededValue| {
+            matches!(want, NeededValue::Vault(SecretName::Own { .. }) | NeededValue::Collection(_))
+        };
         if !found.keys().any(can_be_undone) {
             return None;
         }
@@ -93,12 +94,12 @@ impl Module {
         let mut others = vec![Some(TextId::from(&assigned.digest))];
         for (want, state) in found {
             match (want, state) {
-                (Want::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
+                (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
                     secrets.insert(name.to_string(), digest_of(key, value));
                 }
                 // The rollback of a secret's first value leads back to its absence.
-                (Want::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
-                (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
+                (NeededValue::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
+                (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
                     // Its own items follow from its other inputs.
                     for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
                         contributions.entry(module.clone()).or_default().push((name, text));
@@ -127,15 +128,15 @@ impl Module {
         next.undoes(earlier, &RolledBack { secrets, contributors })
     }
 
-    /// Call this if the files can't be filled. If a secret is not set, the next notice names the inputs without
-    /// it, so that the engine keeps the present files for a rollback of its first value.
+    /// Call this if the files can't be rendered. If a secret is not set, the next notice names the inputs
+    /// without it, so that the engine keeps the present files for a rollback of its first value.
     pub(super) fn note_absent_secrets(
         &mut self,
         assigned: &OwnAssignment,
-        found: &BTreeMap<Want, ValueState>,
+        found: &BTreeMap<NeededValue, ValueState>,
     ) {
-        let is_absent = |(want, state): (&Want, &ValueState)| {
-            matches!(want, Want::Vault(SecretName::Own { .. }))
+        let is_absent = |(want, state): (&NeededValue, &ValueState)| {
+            matches!(want, NeededValue::Vault(SecretName::Own { .. }))
                 && *state == ValueState::Missing(MissingReason::Absent)
         };
 

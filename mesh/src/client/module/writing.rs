@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
-use quartermaster_mesh_render::check::{ContentSource, Meaning, PreparedFile, Want};
+use quartermaster_mesh_render::check::{ContentSource, Meaning, NeededValue, PreparedFile};
 
 use super::Blocked;
 use crate::client::engine::EngineReply;
@@ -25,7 +25,7 @@ const ROUND: Duration = Duration::from_mins(1);
 /// Longest text of the engine in a report, in characters. It may include the output of a command.
 const MAX_SHOWN: usize = 700;
 
-/// A file whose template was filled with values.
+/// A file whose template was rendered with values.
 pub(super) struct RenderedContent {
     pub path: String,
     pub content: Vec<u8>,
@@ -37,12 +37,14 @@ pub(super) struct RenderedContent {
 
 impl RenderedContent {
     pub(super) fn new(file: &PreparedFile, content: Vec<u8>) -> Self {
-        let name = |want: &Want| if let Want::Vault(name) = want { Some(name.to_string()) } else { None };
+        let name = |want: &NeededValue| {
+            if let NeededValue::Vault(name) = want { Some(name.to_string()) } else { None }
+        };
         let secrets: BTreeSet<_> = match &file.rendered {
             ContentSource::Value(want) => name(want).into_iter().collect(),
             ContentSource::Template(_, meanings) => meanings
                 .iter()
-                .filter_map(|meaning| if let Meaning::Want(want) = meaning { name(want) } else { None })
+                .filter_map(|meaning| if let Meaning::Needed(want) = meaning { name(want) } else { None })
                 .collect(),
         };
         Self { path: file.path.clone(), content, sensitive: file.sensitive, secrets: Vec::from_iter(secrets) }

@@ -21,13 +21,13 @@ use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ModuleHeal
 use quartermaster_mesh_proto::status_poll::Cause;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, esc, key};
-use quartermaster_mesh_render::check::Want;
+use quartermaster_mesh_render::check::NeededValue;
 use tokio::time::Instant;
 
 use super::programs::{observe, planned_programs};
 use super::requests::answer_all;
 use super::{Settings, status_poll};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
@@ -39,34 +39,38 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 const UNSUPPORTED_SERVE: &str = "`serve` runs an unsupported release of quartermaster-mesh: upgrade it";
 const NOT_PROCESSED: &str = "the client has not received or processed the change";
 
-pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) -> Result<(), String> {
+pub(super) async fn serve_health(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    settings: Settings,
+) -> Result<(), String> {
     let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
-    let subscribe = || async { bus.client().subscribe(subject.clone()).await.or_log("subscribe") };
-    answer_all(subscribe, |message| answer(&node, &bus, &settings, message)).await;
+    let subscribe = || async { connection.client().subscribe(subject.clone()).await.or_log("subscribe") };
+    answer_all(subscribe, |message| answer(&node, &connection, &settings, message)).await;
     Ok(())
 }
 
-async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
+async fn answer(node: &Node, connection: &BrokerConnection, settings: &Settings, message: Message) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
     let Some(request) = decode::<HealthRequest>(&message.payload).or_log("read a request") else { return };
 
     let body = if let Some(known) = request.known {
-        encode(&status_poll::recheck(node, bus.trusted(&settings.pins), known))
+        encode(&status_poll::recheck(node, connection.trusted(&settings.pins), known))
     } else if request.status_poll {
-        encode(&status_poll::reply(node, bus.trusted(&settings.pins), &request.declared))
+        encode(&status_poll::reply(node, connection.trusted(&settings.pins), &request.declared))
     } else if request.wants_versions {
         encode(&node.engine.ask_versions(&settings.socket, &node.name).await)
     } else if request.wants_verdict {
         encode(&change_health(node, settings, &request).await)
     } else {
-        // A roll call doesn't read the reply. `serve` of 0.4.0 or older would take a verdict for silence, and go
-        // on with its rollout.
+        // Finding the online machines doesn't read the reply. `serve` of 0.4.0 or older would take a verdict
+        // for silence, and go on with its rollout.
         encode(&ModuleHealth::Failed(UNSUPPORTED_SERVE.to_owned()))
     };
 
     // If this fails, the sender asks again.
-    bus.client().publish(reply, body.into()).await.or_log("send a reply");
+    connection.client().publish(reply, body.into()).await.or_log("send a reply");
 }
 
 /// Judges a module together with those that it affects. The engine is asked about all whose files are
@@ -176,7 +180,8 @@ fn collectors<'a>(state: &'a NodeState, module: &str, with_unchanged: bool) -> V
         collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
     }
 
-    let is_collected = |want: &Want| matches!(want, Want::Collection(name) if collections.contains(name));
+    let is_collected =
+        |want: &NeededValue| matches!(want, NeededValue::Collection(name) if collections.contains(name));
     let readers = state.readers.iter().filter(|(_, reader)| reader.wants.iter().any(is_collected));
     readers.map(|(other, _)| other.as_str()).filter(|other| *other != module).collect()
 }
@@ -226,7 +231,7 @@ fn has_current_items(node: &Node, state: &NodeState, module: &str) -> bool {
     let mut wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
 
     wants.all(|want| {
-        let Want::Collection(name) = want else { return true };
+        let NeededValue::Collection(name) = want else { return true };
         let ValueState::Here(StoredValue::Items(texts)) = state.find(module, want) else { return true };
         node.records().is_current(name, &texts)
     })
@@ -269,7 +274,7 @@ pub(in crate::client) fn health(
         }
         ExpectedInput::Secret { name, version } => {
             let Ok(secret) = name.parse::<SecretName>() else { return true };
-            let is_used = reader.wants.contains(&Want::Vault(secret.clone()));
+            let is_used = reader.wants.contains(&NeededValue::Vault(secret.clone()));
             // A deletion can leave the machine without a value.
             let is_absent = state.secrets.get(&secret) == ValueState::Missing(MissingReason::Absent);
             let answered =
@@ -301,8 +306,8 @@ fn extend_hold(reader: &ModuleReader) {
     }
 }
 
-/// The state of a module's files with the inputs that the client has, and its cause if surveys have a name
-/// for that.
+/// The state of a module's files with the inputs that the client has, and its cause if status polls have a
+/// name for that.
 pub(super) fn judge(
     node: &Node,
     state: &NodeState,

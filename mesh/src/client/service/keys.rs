@@ -1,6 +1,6 @@
 //! The node's own keys: one for digests of contents with secrets, one that signs requests to the vault.
 //!
-//! Each is a file with 32 bytes in the client's state folder. A damaged digest key is replaced, which only
+//! Each is a file with 32 bytes in the client's state directory. A damaged digest key is replaced, which only
 //! changes the digests in reports. A damaged signing key is an error, because the vault knows the node by it.
 
 use std::io::Read as _;
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::NodeError;
 use crate::signer::SigningNkey;
 
-/// File names in the state folder.
+/// File names in the state directory.
 const DIGEST_KEY: &str = "digest.key";
 const MACHINE_KEY: &str = "machine.key";
 /// Largest file that is digested, in bytes.
@@ -50,7 +50,7 @@ impl fmt::Debug for DigestKey {
     }
 }
 
-/// Returns the digest key in this state folder and creates it if it doesn't exist. An invalid key is
+/// Returns the digest key in this state directory and creates it if it doesn't exist. An invalid key is
 /// replaced, and its file is kept under another name.
 pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
     let path = state.join(DIGEST_KEY);
@@ -66,7 +66,7 @@ pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
     open_or_make(&path).map(DigestKey::new)
 }
 
-/// Returns the signing key in this state folder. Creates the folder and the key if they don't exist.
+/// Returns the signing key in this state directory. Creates the directory and the key if they don't exist.
 pub fn machine_key(state: &Path) -> Result<SigningNkey, NodeError> {
     durable::create_private_folder(state).map_err(NodeError::file(state))?;
     open_or_make(&state.join(MACHINE_KEY)).map(SigningNkey::from_seed)
@@ -110,8 +110,8 @@ fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
     Ok(Zeroizing::new(key))
 }
 
-/// Returns the digest of a file as it appears in reports: plain, or with the key in this state folder as for
-/// files that contain a secret.
+/// Returns the digest of a file as it appears in reports: plain, or with the key in this state directory as
+/// for files that contain a secret.
 pub(crate) fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, NodeError> {
     let fault = NodeError::file(file);
     let key = DigestKey(if is_plain { Zeroizing::default() } else { read(&state.join(DIGEST_KEY))? });
@@ -148,38 +148,38 @@ mod tests {
 
     #[test]
     fn the_key_is_made_once_and_tells_the_digest_of_a_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("secret");
         fs::write(&file, "1234").unwrap();
-        assert!(matches!(digest_of(folder.path(), &file, false), Err(NodeError::File { .. })));
-        let key = digest_key(folder.path()).unwrap();
-        let again = digest_key(folder.path()).unwrap();
+        assert!(matches!(digest_of(directory.path(), &file, false), Err(NodeError::File { .. })));
+        let key = digest_key(directory.path()).unwrap();
+        let again = digest_key(directory.path()).unwrap();
         assert_eq!(key.digest(b"1234", true), again.digest(b"1234", true));
-        assert_eq!(digest_of(folder.path(), &file, false).unwrap(), key.digest(b"1234", true));
-        assert_eq!(digest_of(folder.path(), &file, true).unwrap(), Digest::of(b"1234").to_string());
+        assert_eq!(digest_of(directory.path(), &file, false).unwrap(), key.digest(b"1234", true));
+        assert_eq!(digest_of(directory.path(), &file, true).unwrap(), Digest::of(b"1234").to_string());
         let mode = std::os::unix::fs::PermissionsExt::mode(
-            &fs::metadata(folder.path().join(DIGEST_KEY)).unwrap().permissions(),
+            &fs::metadata(directory.path().join(DIGEST_KEY)).unwrap().permissions(),
         );
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
     fn the_public_half_is_shown_once_there_is_a_key() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(matches!(public_key(folder.path()), Err(NodeError::NoKey { .. })));
-        let made = machine_key(folder.path()).unwrap().public();
-        assert_eq!(public_key(folder.path()).unwrap(), made);
+        let directory = tempfile::tempdir().unwrap();
+        assert!(matches!(public_key(directory.path()), Err(NodeError::NoKey { .. })));
+        let made = machine_key(directory.path()).unwrap().public();
+        assert_eq!(public_key(directory.path()).unwrap(), made);
     }
 
     #[test]
     fn a_key_for_digests_that_cannot_be_read_is_kept_and_replaced_and_one_that_signs_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(DIGEST_KEY);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(DIGEST_KEY);
         fs::write(&path, "of a newer version").unwrap();
-        let key = digest_key(folder.path()).unwrap();
-        assert_eq!(digest_key(folder.path()).unwrap().digest(b"1", true), key.digest(b"1", true));
+        let key = digest_key(directory.path()).unwrap();
+        assert_eq!(digest_key(directory.path()).unwrap().digest(b"1", true), key.digest(b"1", true));
         assert_eq!(fs::read(path.with_extension("unreadable")).unwrap(), b"of a newer version");
-        fs::write(folder.path().join(MACHINE_KEY), "short").unwrap();
-        assert!(matches!(machine_key(folder.path()), Err(NodeError::Key { .. })));
+        fs::write(directory.path().join(MACHINE_KEY), "short").unwrap();
+        assert!(matches!(machine_key(directory.path()), Err(NodeError::Key { .. })));
     }
 }

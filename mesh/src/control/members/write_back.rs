@@ -12,14 +12,14 @@ use quartermaster_mesh_proto::rollout::SignedText;
 
 use super::cache::joined_before;
 use super::{ACCESS, Access, DISPLACED, MemberCache, UNMERGED, member_key, save_member};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{get, save};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
 /// Stores a member unless the broker has the same or a newer record. Returns true if it was stored.
 pub(crate) async fn restore_member(
-    state: &Bus,
+    state: &BrokerConnection,
     pin: PublicNkey,
     member: &MeshMember,
 ) -> Result<bool, MeshError> {
@@ -31,7 +31,7 @@ pub(crate) async fn restore_member(
         return Ok(false);
     }
 
-    // Only the controller's key can revoke the intruder's logins. Its request to join, which has its public
+    // Only the controller's key can revoke the intruder's JWTs. Its request to join, which has its public
     // keys, is therefore kept until an operator's command does that.
     if let Some(stored) = stored
         && is_intruder(&stored, member)
@@ -45,7 +45,7 @@ pub(crate) async fn restore_member(
 }
 
 /// Whether another machine has taken the name while the broker didn't know its `owner`. One that an operator
-/// has accepted is no intruder. An ephemeral one has short-lived logins, which need no revocation.
+/// has accepted is no intruder. An ephemeral one has short-lived JWTs, which need no revocation.
 fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
     stored.request.keys != owner.request.keys
         && joined_before(owner, stored)
@@ -56,7 +56,7 @@ fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
 /// Stores the lists of revoked keys that the broker's list doesn't cover. `kept` is called with the broker's
 /// list, and returns all lists that are still needed, the newest first, each decoded and as it was signed.
 pub(crate) async fn restore_access(
-    state: &Bus,
+    state: &BrokerConnection,
     kept: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
 ) -> Result<(), MeshError> {
     let (stored, revision) = get(state, MEMBERS, ACCESS).await?;

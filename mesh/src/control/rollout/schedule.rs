@@ -4,10 +4,9 @@
 //! A machine is carried if it still has the target of a rollout that this one has replaced, and *unsettled*
 //! if it never was healthy with that target.
 //!
-//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how
-//! it is doing, and makes it `Changing`. The second gives it the target and watches its health. In a
-//! rollback, a step restores each machine that `is_changed`. A `Stage` is a machine's state with such flags,
-//! and the index groups the machines by it.
+//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how it is
+//! doing, and makes it `Changing`. The second gives it the target and watches its health. In a rollback, a step
+//! restores each machine that `is_changed`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +22,7 @@ use crate::control::state::{
 
 /// What was found by asking the module's machines whether they are online.
 #[derive(Debug, Default)]
-pub(super) struct RollCall {
+pub(super) struct OnlineMachines {
     pub asked: BTreeSet<String>,
     pub online: BTreeSet<String>,
     pub removed: BTreeSet<String>,
@@ -89,7 +88,7 @@ pub(super) enum Decision {
 pub(super) struct Schedule {
     /// After a change of this or of `call`, use [`Self::touch_all`].
     pub progress: Progress,
-    pub call: RollCall,
+    pub call: OnlineMachines,
     /// The machines that may have changed since the progress was stored. A decision looks only at these.
     pub touched: BTreeSet<String>,
     index: StageIndex,
@@ -102,7 +101,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(progress: Progress, call: RollCall) -> Self {
+    pub(super) fn new(progress: Progress, call: OnlineMachines) -> Self {
         let touched = progress.machines.keys().cloned().collect();
         Self {
             progress,

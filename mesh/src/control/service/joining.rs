@@ -1,10 +1,10 @@
-//! Gives logins to the machines that prove their name, and renews them.
+//! Gives JWTs to the machines that prove their name, and renews them.
 //!
 //! A name belongs to the first machine that joins with it. A request with other keys is pending until an
 //! operator accepts it. Only the name of an ephemeral machine passes on by itself, once that machine has been
 //! offline for a while.
 //!
-//! Requests wait until the vault was asked for its copy of the members, and the broker has all of the roll.
+//! Requests wait until the vault was asked for its copy of the members, and the broker has all cached members.
 //! Before that, a name whose record the broker has lost would look free.
 
 use std::time::Duration;
@@ -22,8 +22,8 @@ use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use super::Service;
+use crate::broker::auth::MachineRole;
 use crate::broker::entries::{get, load, save};
-use crate::broker::login::MachineRole;
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -50,7 +50,7 @@ impl Service {
         }
     }
 
-    /// Waits until the vault was asked for its copy of the members, and the broker has all of the roll.
+    /// Waits until the vault was asked for its copy of the members, and the broker has all cached members.
     /// Before that, a name whose record the broker has lost would look free.
     async fn ready(&self) {
         let _ = self.has_asked_vault.subscribe().wait_for(|has| *has).await;
@@ -68,7 +68,7 @@ impl Service {
     }
 
     async fn answer(&self, subject: &str, message: Message) {
-        // This login may write to buckets, so it must only reply to inboxes.
+        // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = message.reply.filter(|reply| is_inbox(reply)) else { return };
         if timeout(READY_LIMIT, self.ready()).await.or_log("wait for the members").is_none() {
             return;
@@ -76,7 +76,7 @@ impl Service {
 
         let reply = match self.join_or_renew(subject, &message.payload).await {
             Ok(reply) => reply,
-            Err(MeshError::Fault(fault)) => JoinReply::Refused(fault.to_string()),
+            Err(MeshError::Invalid(fault)) => JoinReply::Refused(fault.to_string()),
             Err(error) => {
                 tracing::warn!(
                     error = causes(&error),
@@ -105,7 +105,7 @@ impl Service {
 
         let mut member_cache = self.member_cache();
         let member = match stored {
-            // `offer` returns the roll's own record if that is newer.
+            // `offer` returns the member cache's own record if that is newer.
             Some(stored) => Some(member_cache.offer(&stored).unwrap_or(stored)),
             // A deletion would have left a marker, so the broker may have lost the entry.
             None if revision == 0 => member_cache.members.get(node).cloned(),
@@ -118,7 +118,8 @@ impl Service {
         let state = &self.connections.state;
         let keys = request.keys.clone();
         let machine = if is_host_name(&keys.node) { keys.node.as_str() } else { "(invalid name)" };
-        if let Err(reason) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
+        if let Err(error) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
+            let reason = error.to_string();
             tracing::warn!(machine, reason, "refused a request to join the mesh");
             return Ok(JoinReply::Refused(reason));
         }
@@ -155,7 +156,7 @@ impl Service {
         let registered = self.connections.ask_vault(ServiceRequest::Member(Box::new(member.clone())));
         timeout(VAULT_LIMIT, registered).await.or_log("send a member to the vault");
 
-        Ok(self.logins(&member, MachineRole::Client))
+        Ok(self.issue_jwts(&member, MachineRole::Client))
     }
 
     /// Stores a request for an operator to accept. The machine repeats it, so only new keys cause a warning.
@@ -173,7 +174,7 @@ impl Service {
         Ok(())
     }
 
-    /// Issues new logins. The request needs no proof, because they only work with the member's private keys.
+    /// Issues new JWTs. The request needs no proof, because they only work with the member's private keys.
     async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
         // A request without a name comes from an operator's command. It asks before a change, to have our
         // copy of what is declared written back, and afterwards, to have the change copied. It reports a
@@ -190,7 +191,7 @@ impl Service {
         let member = if is_host_name(&node) { self.member(&node).await?.0 } else { None };
         let Some(member) = member else { return Ok(JoinReply::Removed) };
 
-        // A provider is a module that serves modules on other machines. Its machine's login may read all
+        // A provider is a module that serves modules on other machines. Its machine's JWT may read all
         // assignments, so the machine's word for it is not enough.
         let mut role = MachineRole::Client;
         if let Some(module) = provider {
@@ -202,24 +203,23 @@ impl Service {
                 role = MachineRole::Provider;
             }
         }
-        Ok(self.logins(&member, role))
+        Ok(self.issue_jwts(&member, role))
     }
 
-    /// Signs the logins of a machine's two programs: the client, which fills templates, and the engine, which
-    /// writes the files.
-    fn logins(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
+    /// Signs the JWTs of a machine's client and engine.
+    fn issue_jwts(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
         let keys = &member.request.keys;
         let member_cache = self.member_cache();
         if member.removed.is_some() || member_cache.is_revoked(&keys.client) {
             return JoinReply::Removed;
         }
 
-        let mut seconds = self.options.login_seconds;
+        let mut seconds = self.options.jwt_seconds;
         if member.is_ephemeral() {
-            // Its logins have expired by the time another machine can have its name, so they need no
+            // Its JWTs have expired by the time another machine can have its name, so they need no
             // revocation.
             seconds = seconds.min(self.options.reuse_after.as_secs().try_into().unwrap_or(seconds));
-            // For the same reason, its time offline counts anew from this login.
+            // For the same reason, its time offline counts anew from this JWT.
             self.away.lock().remove(&keys.node);
         }
 
@@ -227,10 +227,10 @@ impl Service {
         // The epoch selects the signing keys that the broker accepts now. A succession tells the machine that
         // the operator's key is being replaced.
         let epoch = access.map_or(0, |list| list.epoch);
-        let login = |role: MachineRole, key| role.login(&self.settings, epoch, &keys.node, key, seconds);
+        let jwt = |role: MachineRole, key| role.sign_jwt(&self.settings, epoch, &keys.node, key, seconds);
         JoinReply::Logins {
-            client: login(client, keys.client),
-            engine: login(MachineRole::Engine, keys.engine),
+            client: jwt(client, keys.client),
+            engine: jwt(MachineRole::Engine, keys.engine),
             succession: access.and_then(|list| list.succession.clone()).map(Box::new),
         }
     }

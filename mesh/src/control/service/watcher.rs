@@ -1,7 +1,7 @@
 //! Looks at all machines again and again, and records what a restore has lost. The leader also records when they
 //! were seen, helps those that have missed a change, and forgets ephemeral ones that stay away.
 //!
-//! The pause between two surveys grows with the number of machines. While a removed machine answers, the
+//! The pause between two status polls grows with the number of machines. While a removed machine answers, the
 //! leader keeps making the brokers check their connections.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +22,12 @@ use crate::control::members::{delete_records, erase, member_key};
 use crate::control::rollout::ask_health;
 use crate::control::state::{Scope, Snapshot, deliver};
 use crate::control::status_poll::{
-    MachineReplies, MeshStatus, Repair, RestoreLosses, Standing, last_seen, online, save_last_seen,
+    MachineReplies, MemberState, MeshStatus, Repair, RestoreLosses, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
-/// The pause between two surveys is this, plus `PER_MACHINE` for each machine.
+/// The pause between two status polls is this, plus `PER_MACHINE` for each machine.
 const PAUSE: Duration = Duration::from_secs(2);
 const PER_MACHINE: Duration = Duration::from_millis(5);
 /// Number of machines that are asked at once to fetch a secret.
@@ -56,7 +56,7 @@ impl Service {
 
         loop {
             let epoch = self.restore_epoch();
-            let members = self.member_standings();
+            let members = self.member_states();
             let replicas = self.settings.replicas;
             let status_poll =
                 MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
@@ -87,12 +87,12 @@ impl Service {
         }
     }
 
-    fn member_standings(&self) -> BTreeMap<String, Standing> {
+    fn member_states(&self) -> BTreeMap<String, MemberState> {
         let member_cache = self.member_cache();
-        member_cache.members.iter().map(|(node, member)| (node.clone(), Standing::of(member))).collect()
+        member_cache.members.iter().map(|(node, member)| (node.clone(), MemberState::of(member))).collect()
     }
 
-    /// What the leader does after each survey.
+    /// What the leader does after each status poll.
     async fn look_after(
         &self,
         snapshot: &Snapshot,
@@ -235,13 +235,13 @@ impl Service {
             return Ok(false);
         }
 
-        // It may have come back since the last survey.
+        // It may have come back since the last status poll.
         let responding = online(&self.connections.mesh, [node]).await?;
         if !responding.is_empty() {
             return Ok(false);
         }
 
-        // The roll may lag: the name may have joined again, or an operator may have decided about it.
+        // The member cache may lag: the name may have joined again, or an operator may have decided about it.
         let (stored, revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?;
         if stored.as_ref() != Some(member) {
             return Ok(false);

@@ -31,14 +31,14 @@ use super::{
 };
 use crate::broker::entries::{get, get_entry, put, serial_after, unpack};
 use crate::broker::request::purge;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
-/// The folder with the parts in the copy.
+/// The directory with the parts in the copy.
 const PARTS: &str = "parts";
 /// Largest entry of a part, in bytes.
 pub(super) const CHUNK: usize = 512 * 1024;
@@ -206,7 +206,7 @@ impl VerifiedHead {
 
 #[derive(Debug)]
 pub(crate) struct StateStore {
-    pub(super) bus: Bus,
+    pub(super) connection: BrokerConnection,
     /// The controller's public key, with which the declaration must be signed.
     pub pin: PublicNkey,
     pub copy: StateCopy,
@@ -214,9 +214,9 @@ pub(crate) struct StateStore {
 }
 
 impl StateStore {
-    /// `bus` has the login of the state's account.
-    pub(crate) fn new(bus: Bus, pin: PublicNkey, copy: StateCopy) -> Self {
-        Self { bus, pin, copy, latest: Mutex::default() }
+    /// `connection` must use the state's account.
+    pub(crate) fn new(connection: BrokerConnection, pin: PublicNkey, copy: StateCopy) -> Self {
+        Self { connection, pin, copy, latest: Mutex::default() }
     }
 
     /// The newest state that was read or written.
@@ -253,7 +253,7 @@ impl StateStore {
         let latest = self.latest();
         let known = self.known_head(&latest);
 
-        let (value, revision) = match get_entry(&self.bus, DECLARED, HEAD).await? {
+        let (value, revision) = match get_entry(&self.connection, DECLARED, HEAD).await? {
             Some(entry) => (entry.value.map(Vec::from), entry.revision),
             None => (None, 0),
         };
@@ -371,7 +371,7 @@ impl StateStore {
         let mut bytes = known.map(|known| known.bytes.clone()).or_else(copied).unwrap_or_default();
         if bytes.is_empty() {
             for chunk in 0..name.chunks {
-                let (value, _) = get(&self.bus, DECLARED, &part_key(name, &chunk.to_string())).await?;
+                let (value, _) = get(&self.connection, DECLARED, &part_key(name, &chunk.to_string())).await?;
                 bytes.extend(value.unwrap_or_default());
             }
 
@@ -415,7 +415,8 @@ impl StateStore {
             }
         }
 
-        // The closure runs while the folder is locked, so no other program can store a newer head meanwhile.
+        // The closure runs while the directory is locked, so no other program can store a newer head
+        // meanwhile.
         self.copy.write(HEAD_FILE, &encode(&snapshot.head), || {
             let copied = self.copy.read(HEAD_FILE).and_then(|bytes| self.verified(&bytes).ok());
             let is_newer = snapshot.recency() > copied.map_or(StateRecency::Missing, |head| head.recency());
@@ -440,13 +441,20 @@ impl StateStore {
 
         for (name, bytes) in after.parts().filter(|(name, _)| !before.has_part(&name.sha256)) {
             for (number, chunk) in bytes.chunks(CHUNK).enumerate() {
-                put(&self.bus, DECLARED, &part_key(name, &number.to_string()), chunk.to_vec(), None, None)
-                    .await?;
+                put(
+                    &self.connection,
+                    DECLARED,
+                    &part_key(name, &number.to_string()),
+                    chunk.to_vec(),
+                    None,
+                    None,
+                )
+                .await?;
             }
         }
 
         after.revision =
-            put(&self.bus, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
+            put(&self.connection, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
 
         let after = self.remember(after);
         self.delete_parts(before, &after).await;
@@ -456,7 +464,7 @@ impl StateStore {
     /// Deletes the parts of `unused` that `used` doesn't have. A failure only wastes space.
     async fn delete_parts(&self, unused: &Snapshot, used: &Snapshot) {
         for (name, _) in unused.parts().filter(|(name, _)| !used.has_part(&name.sha256)) {
-            purge(&self.bus, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
+            purge(&self.connection, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
                 .await
                 .or_log("delete an unused part of the declared state");
         }

@@ -3,7 +3,7 @@
 //! Two replies under one name reveal a cloned machine. A request without a reply soon gives its place to the
 //! next, so that silent machines don't hold up the others.
 //!
-//! Each reply has a digest of itself, its `state`. The reply is kept, and the next survey sends only that
+//! Each reply has a digest of itself, its `state`. The reply is kept, and the next status poll sends only that
 //! digest. If nothing has changed, the machine says so; otherwise it is asked again in full.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,14 +24,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::RestoreLosses;
 use super::question::Question;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
 /// The remaining machines count as offline when none of them has replied for this long.
 pub(crate) const SILENCE: Duration = Duration::from_secs(3);
-/// How long a survey waits for a second machine with the same name after the last reply.
+/// How long a status poll waits for a second machine with the same name after the last reply.
 pub(super) const GRACE: Duration = Duration::from_millis(50);
 /// How many requests wait for their replies at once.
 const WINDOW: usize = 256;
@@ -77,7 +77,7 @@ pub(super) async fn collect<T>(
             continue;
         };
 
-        // Only first replies extend the time, so that no machine can keep a survey from ending.
+        // Only first replies extend the time, so that no machine can keep a status poll from ending.
         let is_first_reply = open.remove(&node);
         if is_first_reply {
             window.retain(|(_, asked)| *asked != node);
@@ -94,7 +94,7 @@ pub(super) async fn collect<T>(
 }
 
 async fn ask_all<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
     request: impl Fn(&str) -> Vec<u8>,
     grace: Duration,
@@ -134,7 +134,7 @@ fn sender_and_body(message: Message) -> Option<(String, Option<Bytes>)> {
 
 /// The machines whose client responds.
 pub(crate) async fn online<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeSet<String>, MeshError> {
     let request = encode(&HealthRequest::default());
@@ -143,7 +143,7 @@ pub(crate) async fn online<'a>(
 
 /// The releases of the machines whose client responds. Of client and engine, and of clones, the oldest counts.
 pub(crate) async fn ask_releases<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, Release>, BrokerError> {
     // A client that doesn't know `wants_versions` reveals its age by the form of its verdict.
@@ -166,14 +166,14 @@ pub(crate) async fn ask_releases<'a>(
         .collect())
 }
 
-/// The latest replies of the machines that respond, which make the next survey cheap.
+/// The latest replies of the machines that respond, which make the next status poll cheap.
 #[derive(Default)]
 pub(crate) struct MachineReplies {
     /// The state that the replies confirm.
     asked: Arc<Snapshot>,
     /// A client of an unsupported release gives `None`, and machines that share a name give several.
     pub by_machine: BTreeMap<String, Vec<Option<StatusPollReply>>>,
-    /// What a restore has lost, according to the last survey.
+    /// What a restore has lost, according to the last status poll.
     pub losses: RestoreLosses,
 }
 
@@ -181,7 +181,7 @@ impl MachineReplies {
     /// Asks these machines. One whose reply is known only says whether that is still true.
     pub(crate) async fn renew<'a>(
         &mut self,
-        mesh: &Bus,
+        mesh: &BrokerConnection,
         snapshot: Arc<Snapshot>,
         nodes: impl IntoIterator<Item = &'a String>,
     ) -> Result<(), MeshError> {
@@ -218,7 +218,7 @@ impl MachineReplies {
     }
 
     /// Discards the replies of clients of an unsupported release. Those have the same form as the replies of 0.6.0.
-    async fn drop_unsupported(&mut self, mesh: &Bus) -> Result<(), MeshError> {
+    async fn drop_unsupported(&mut self, mesh: &BrokerConnection) -> Result<(), MeshError> {
         let unstated =
             self.usable().into_iter().filter(|(_, reply)| reply.version <= ProgramVersion::UNSTATED);
         let nodes: Vec<_> = unstated.map(|(node, _)| node.clone()).collect();
@@ -231,7 +231,7 @@ impl MachineReplies {
             let Some([slot]) = self.by_machine.get_mut(&node).map(Vec::as_mut_slice) else { continue };
             match (releases.get(&node), slot) {
                 (Some(Release::Unsupported), slot) => *slot = None,
-                // The next survey asks again.
+                // The next status poll asks again.
                 (None, Some(reply)) => reply.state = None,
                 _ => {}
             }

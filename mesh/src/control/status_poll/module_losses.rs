@@ -1,7 +1,7 @@
 //! Tells a command what a restore has lost of the modules that it is about to change.
 //!
-//! The record of `serve` and the vault answer that without a message to any machine. The command only surveys
-//! the machines that `serve` has not heard from, or all of them if `serve` is down or older than 0.6.0.
+//! The record of `serve` and the vault answer that without a message to any machine. The command only polls the
+//! machines that `serve` has not heard from, or all of them if `serve` is down or older than 0.6.0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::revision::module_of;
 
 use super::restored::find_lost;
 use super::{MachineReplies, RestoreLosses, status_poll};
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::control::state::{StateStore, vault_batches};
 use crate::error::MeshError;

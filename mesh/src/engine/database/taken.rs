@@ -1,5 +1,5 @@
-//! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file
-//! beside the ledger.
+//! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file beside
+//! the database.
 //!
 //! [`Taken`] has the old values of the keys that the engine has taken over in a file that it shares with
 //! others. The same key encrypts the saved contents of whole files.
@@ -68,17 +68,11 @@ impl TakenKey {
         self.get()?.open(sealed).map_err(io::Error::other)
     }
 
-    pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Taken, String> {
+    pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Taken, DatabaseError> {
         let opened = self.open_bytes(sealed);
         // The parser's message is dropped, because it could quote a secret value.
         let taken = opened
             .and_then(|text| serde_json::from_slice(&text).map_err(|_| io::ErrorKind::InvalidData.into()));
-        taken.map_err(|error| {
-            format!(
-                "the file's previous values cannot be decrypted with {}: \
-            {error}",
-                self.path.display()
-            )
-        })
+        taken.map_err(|source| DatabaseError::Decrypt { key: self.path.clone(), source })
     }
 }

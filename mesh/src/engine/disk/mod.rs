@@ -1,24 +1,24 @@
-//! Writes files safely in folders that other users can change. Also validates paths.
+//! Writes files safely in directories that other users can change. Also validates paths.
 //!
-//! Folders are opened without following symbolic links, and all operations are relative to the open folder.
+//! Directories are opened without following symbolic links, and all operations are relative to the open directory.
 //! New content goes into a temporary file, which then atomically replaces the target.
 
 mod accounts;
 mod backup;
 mod candidates;
+mod directory;
 mod extended;
 mod file;
-mod folder;
 
 use std::fmt;
 
 pub(crate) use accounts::Accounts;
 pub(crate) use backup::{backup_path, chunks};
-pub(crate) use candidates::{CandidateFolder, first_entry, folders_between, missing_folders};
+pub(crate) use candidates::{CandidateDirectory, directories_between, first_entry, missing_directories};
+pub(crate) use directory::{DirectoryCache, OpenDirectory};
 pub(crate) use file::{
-    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder, sweep, sync_all,
+    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,
 };
-pub(crate) use folder::{FolderCache, OpenFolder};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
@@ -77,19 +77,19 @@ impl FilePath {
         &self.0
     }
 
-    /// The path of the parent folder; empty for `/`.
-    pub(crate) fn folder(&self) -> &str {
-        self.0.rsplit_once('/').map_or("", |(folder, _)| folder)
+    /// The path of the parent directory; empty for `/`.
+    pub(crate) fn directory(&self) -> &str {
+        self.0.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
-    /// The parts of the parent folder's path, starting at the root.
-    pub(crate) fn folder_parts(&self) -> Vec<&str> {
-        self.folder().split('/').filter(|part| !part.is_empty()).collect()
+    /// The parts of the parent directory's path, starting at the root.
+    pub(crate) fn directory_parts(&self) -> Vec<&str> {
+        self.directory().split('/').filter(|part| !part.is_empty()).collect()
     }
 
-    /// True if the path is in this folder or one of its subfolders.
-    pub(crate) fn is_below(&self, folder: &str) -> bool {
-        self.0.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+    /// True if the path is in this directory or one of its subdirectories.
+    pub(crate) fn is_below(&self, directory: &str) -> bool {
+        self.0.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -97,25 +97,26 @@ impl FilePath {
     }
 }
 
-/// The folders that the engine may write to, including their subfolders. Without any, it can't write files.
+/// The directories that the engine may write to, including their subdirectories. Without any, it can't write
+/// files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Roots(Vec<String>);
 
 impl Roots {
-    /// Adds a folder. `/` allows every path.
+    /// Adds a directory. `/` allows every path.
     pub(crate) fn add(&mut self, root: &str) -> Result<(), PathError> {
-        let folder = if root == "/" {
-            // Folders are stored without their final slash.
+        let directory = if root == "/" {
+            // Directories are stored without their final slash.
             String::new()
         } else {
             FilePath::parse(root.strip_suffix('/').unwrap_or(root))?.0
         };
 
-        self.0.push(folder);
+        self.0.push(directory);
         Ok(())
     }
 
-    /// Checks that a path is below one of the folders.
+    /// Checks that a path is below one of the directories.
     ///
     /// # Errors
     /// [`FileCode::PathRefused`].

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
-use crate::engine::declaration::Declaration;
+use crate::engine::database::DatabaseError;
+use crate::engine::plan::EnginePlan;
 use crate::engine::writer::{FileWriter, ModuleRequest, RequestKind};
 
 /// A change whose module has no earlier one under way.
@@ -29,28 +30,28 @@ impl Engine {
     pub(super) async fn program_turn(
         self: &Arc<Self>,
         module: &str,
-        declaration: Option<Arc<Declaration>>,
-    ) -> Result<(Turn, bool), String> {
+        plan: Option<Arc<EnginePlan>>,
+    ) -> Result<(Turn, bool), DatabaseError> {
         let module = module.to_owned();
-        let programs = self
-            .on_disk(move |_, writer| Ok(programs_of(&module, declaration.as_deref(), writer.database())));
+        let programs =
+            self.on_disk(move |_, writer| Ok(programs_of(&module, plan.as_deref(), writer.database())));
         let programs = programs.await?;
 
         let has_validators = programs.iter().any(QueueName::is_validator);
         Ok((self.queues.enter(programs).await, has_validators))
     }
 
-    /// Changes the files of a module, and notifies their programs. Returns `None` if its declaration has
-    /// changed meanwhile.
+    /// Changes the files of a module, and notifies their programs. Returns `None` if its plan has changed
+    /// meanwhile.
     pub(super) async fn carry_out(
         self: &Arc<Self>,
         module_turn: &ModuleTurn,
         mut request: ModuleRequest,
-    ) -> Result<Option<Written>, String> {
-        let declaration = Arc::clone(&request.declaration);
-        let module = &declaration.module;
+    ) -> Result<Option<Written>, DatabaseError> {
+        let plan = Arc::clone(&request.plan);
+        let module = &plan.module;
         let kind = request.kind;
-        let (turn, has_validators) = self.program_turn(module, Some(Arc::clone(&declaration))).await?;
+        let (turn, has_validators) = self.program_turn(module, Some(Arc::clone(&plan))).await?;
 
         let started = Instant::now();
         let mut objection = None;
@@ -58,7 +59,7 @@ impl Engine {
             (request, objection) = self.validate(request).await?;
         }
         // A rollback must stop the units that only run because of this change.
-        request.stopped_units = self.stopped_units(Arc::clone(&declaration)).await?;
+        request.stopped_units = self.stopped_units(Arc::clone(&plan)).await?;
 
         let engine = Arc::clone(self);
         let placed = self.on_disk(move |_, writer| {
@@ -67,12 +68,12 @@ impl Engine {
                 return Ok(None);
             }
 
-            let module = &request.declaration.module;
+            let module = &request.plan.module;
             let files = engine.replacing(writer, module, |writer| writer.write(&request))?;
             let has_removed = engine.note_removals(writer);
 
             // This is part of the same operation, so that the module never seems to be gone without it.
-            if has_removed && !request.declaration.has_plan {
+            if has_removed && !request.plan.exists {
                 engine.set_objection(module, objection);
             }
             Ok(Some((files, has_removed, request.is_forced)))
@@ -90,7 +91,7 @@ impl Engine {
 
         let has_changed = has_removed || files.iter().any(|file| file.action.is_some_and(Action::is_change));
         if has_changed {
-            self.revive_units(&declaration, is_rollback).await?;
+            self.revive_units(&plan, is_rollback).await?;
         }
         let programs = self.run_pending(&turn, module, (!has_changed).then_some(module_turn.since)).await;
 
@@ -100,19 +101,19 @@ impl Engine {
         Ok(Some(Written { files, programs }))
     }
 
-    /// Gives a request the latest declarations, and tells it whether it is a rollback. Returns false if its
-    /// own declaration has changed since it was found; its files may then already have been removed.
+    /// Gives a request the latest plans, and tells it whether it is a rollback. Returns false if its own plan
+    /// has changed since it was found; its files may then already have been removed.
     pub(super) fn refresh(&self, writer: &FileWriter, request: &mut ModuleRequest) -> bool {
-        let Some(latest) = self.declarations.borrow().clone() else { return false };
-        let module = &request.declaration.module;
+        let Some(latest) = self.plans.borrow().clone() else { return false };
+        let module = &request.plan.module;
         let may_remove = !latest.is_old || request.kind != RequestKind::Removal;
-        let is_current = may_remove && latest.get(module) == request.declarations.get(module);
+        let is_current = may_remove && latest.get(module) == request.plans.get(module);
 
         if request.kind == RequestKind::Write {
             request.is_forced = writer.database().change_of(module).is_rollback_due;
         }
         if is_current {
-            request.declarations = latest;
+            request.plans = latest;
         }
         is_current
     }

@@ -8,13 +8,14 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 use super::Engine;
-use crate::engine::database::EngineDatabase;
-use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
+use crate::engine::database::{DatabaseError, EngineDatabase};
+use crate::engine::disk::{ExistingFile, FilePath, OpenDirectory};
 use crate::engine::masking::{PrivateText, masked};
-use crate::engine::program::{CommandFailure, CommandKind};
+use crate::engine::program::{ActionError, CommandFailure, CommandKind};
 use crate::engine::validation::{Candidate, CandidateSet, Validation};
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
@@ -30,7 +31,7 @@ impl Engine {
     pub(super) async fn validate(
         self: &Arc<Self>,
         mut request: ModuleRequest,
-    ) -> Result<(ModuleRequest, Option<Objection>), String> {
+    ) -> Result<(ModuleRequest, Option<Objection>), DatabaseError> {
         let staged = self.on_disk(move |engine, writer| {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
             let is_current = engine.refresh(writer, &mut request);
@@ -51,7 +52,7 @@ impl Engine {
 
             // One failure holds back all files, so the other commands needn't run.
             if request.is_forced {
-                let module = &request.declaration.module;
+                let module = &request.plan.module;
                 tracing::warn!(module, path = %subject, error = %failure, "validation failed for a rollback \
                     or removal, which is applied anyway");
             } else {
@@ -107,14 +108,15 @@ impl Engine {
             return Ok(());
         }
 
-        // The hidden folders have random names, with which the same failure would look new in each report.
-        for folder in all.folders.values() {
-            failure.replace(&folder.path, &folder.real);
+        // The hidden directories have random names, with which the same failure would look new in each
+        // report.
+        for directory in all.directories.values() {
+            failure.replace(&directory.path, &directory.real);
         }
 
         let secrets = request.files.iter().filter(|file| file.sensitive);
         let secrets = secrets.map(|file| PrivateText { content: file.content.clone(), is_own: true });
-        let reason = self.describe(&request.declaration.module, failure, secrets.collect()).await;
+        let reason = self.describe(&request.plan.module, failure, secrets.collect()).await;
         let program = validation.words.first().map_or("", String::as_str);
         // By this code, the client tells the rejected file from those that are only held back.
         Err(FileFailure::new(FileCode::Other, format!("validation with {program} failed: {reason}")))
@@ -151,14 +153,14 @@ impl Engine {
         module: &str,
         words: &[String],
         kind: CommandKind,
-    ) -> Result<(), String> {
+    ) -> Result<(), ActionError> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
         let private = self.on_disk(move |_, writer| Ok(own_private_texts(writer.database(), &name))).await?;
 
         match self.runner.command(words, Stdio::null(), kind).await {
             Ok(()) => Ok(()),
-            Err(failure) => Err(self.describe(module, failure, private).await),
+            Err(failure) => Err(ActionError::Failed(self.describe(module, failure, private).await)),
         }
     }
 
@@ -175,8 +177,8 @@ impl Engine {
             return reason;
         }
 
-        let declaration = self.declaration(module);
-        let files = declaration.iter().flat_map(|declaration| declaration.files.iter().flatten());
+        let plan = self.plan(module);
+        let files = plan.iter().flat_map(|plan| plan.files.iter().flatten());
         let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
 
         private.extend(self.replaced.lock().of(module));
@@ -186,7 +188,7 @@ impl Engine {
             Ok(added.map(|()| masked(&stderr, &private, &paths)).map_err(|failure| failure.reason))
         });
 
-        match shown.await.and_then(|shown| shown) {
+        match shown.await.unwrap_or_else(|error| Err(causes(&error))) {
             Ok(output) => format!("{reason}: {output}"),
             Err(error) => format!(
                 "{reason}; the command's output is hidden, because it could not be checked \
@@ -196,8 +198,7 @@ impl Engine {
     }
 }
 
-/// Adds the files of all modules that have secrets, for a command of `module`. The ledger is the engine's
-/// database of written files.
+/// Adds the files of all modules that have secrets, for a command of `module`.
 fn add_private_texts(
     database: &EngineDatabase,
     module: &str,
@@ -220,7 +221,7 @@ fn own_private_texts(database: &EngineDatabase, module: &str) -> Vec<PrivateText
 /// `is_own` means that the file belongs to the command's module. Short words are only masked for such files,
 /// because those of other modules would mostly match by chance.
 fn read_private(path: &FilePath, is_own: bool) -> Result<Option<PrivateText>, FileFailure> {
-    let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
-    let Some(file) = ExistingFile::open(&folder, path.name())? else { return Ok(None) };
+    let Some(directory) = OpenDirectory::open(path)? else { return Ok(None) };
+    let Some(file) = ExistingFile::open(&directory, path.name())? else { return Ok(None) };
     Ok(Some(PrivateText { content: file.read(path.name())?, is_own }))
 }

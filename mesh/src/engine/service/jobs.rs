@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
-use crate::engine::database::UnitRecord;
-use crate::engine::declaration::Declaration;
+use crate::engine::database::{DatabaseError, UnitRecord};
+use crate::engine::plan::EnginePlan;
 use crate::engine::program::{ActionError, in_order};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
 
@@ -63,7 +63,7 @@ impl Engine {
         self.slow_jobs.lock().insert(unit.clone());
         let engine = Arc::clone(self);
         tokio::spawn(async move {
-            // The result is in the ledger, where the next attempt of the action finds it.
+            // The result is in the database, where the next attempt of the action finds it.
             let _ = task.await;
             engine.slow_jobs.lock().remove(&unit);
             engine.catch_up_pending().await;
@@ -92,12 +92,12 @@ impl Engine {
             OnChange::Restart { start, .. } => (true, start),
             OnChange::Reload { start, .. } => (false, start),
             OnChange::Command(_) => {
-                self.forget_faults(&unit).await.map_err(ActionError::Failed)?;
+                self.forget_faults(&unit).await.map_err(ActionError::from)?;
                 return Ok(units.stop(&unit, &slow).await?);
             }
         };
 
-        let record = self.unit_record(&unit).await.map_err(ActionError::Failed)?;
+        let record = self.unit_record(&unit).await.map_err(ActionError::from)?;
         let job = UnitJob {
             units,
             unit: &unit,
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// A unit that the engine stops is no longer expected to run, and must not be retried.
-    async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), String> {
+    async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), DatabaseError> {
         let unit = unit.to_owned();
         self.on_disk(move |_, writer| {
             let record =
@@ -134,7 +134,7 @@ impl Engine {
         self.slow_jobs.lock().contains(unit)
     }
 
-    pub(super) async fn unit_record(self: &Arc<Self>, unit: &str) -> Result<UnitRecord, String> {
+    pub(super) async fn unit_record(self: &Arc<Self>, unit: &str) -> Result<UnitRecord, DatabaseError> {
         let unit = unit.to_owned();
         self.on_disk(move |_, writer| Ok(writer.database().unit(&unit))).await
     }
@@ -144,7 +144,7 @@ impl Engine {
         self: &Arc<Self>,
         unit: &str,
         module: &str,
-    ) -> Result<UnitRecord, String> {
+    ) -> Result<UnitRecord, DatabaseError> {
         let mut record = self.unit_record(unit).await?;
         if !record.delivered.contains_key(module) {
             for expected in record.expected.values_mut() {
@@ -160,7 +160,7 @@ impl Engine {
         unit: &str,
         old: UnitRecord,
         new: UnitRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), DatabaseError> {
         if old == new {
             return Ok(());
         }
@@ -187,17 +187,17 @@ impl Engine {
     /// The actions of a plan whose units have died, each with the reason.
     async fn dead_units(
         self: &Arc<Self>,
-        declaration: &Declaration,
+        plan: &EnginePlan,
         is_rollback: bool,
-    ) -> Result<Vec<(OnChange, String)>, String> {
+    ) -> Result<Vec<(OnChange, String)>, DatabaseError> {
         let mut dead = Vec::new();
-        for action in in_order(&declaration.actions().cloned().collect::<Vec<_>>()) {
+        for action in in_order(&plan.actions().cloned().collect::<Vec<_>>()) {
             let Some(unit) = action.unit().map(full_unit_name) else { continue };
             if self.has_slow_job(&unit) {
                 continue;
             }
 
-            let old = self.unit_record_for(&unit, &declaration.module).await?;
+            let old = self.unit_record_for(&unit, &plan.module).await?;
             let found =
                 self.runner.units.find_dead(&unit, old.clone(), action.started_unit().is_some(), is_rollback);
             let Some(DeadUnits { reason, record }) = found.await else { continue };
@@ -211,18 +211,18 @@ impl Engine {
     /// A unit that an earlier change has broken is started by the next one, whichever file that changes.
     pub(super) async fn revive_units(
         self: &Arc<Self>,
-        declaration: &Declaration,
+        plan: &EnginePlan,
         is_rollback: bool,
-    ) -> Result<(), String> {
-        let module = declaration.module.clone();
+    ) -> Result<(), DatabaseError> {
+        let module = plan.module.clone();
         let actions =
-            self.dead_units(declaration, is_rollback).await?.into_iter().map(|(action, _)| action).collect();
+            self.dead_units(plan, is_rollback).await?.into_iter().map(|(action, _)| action).collect();
         self.on_disk(move |_, writer| writer.add_pending(&module, actions)).await
     }
 
     /// Reports the units that ran at first after their last change, but have failed since.
-    pub(super) async fn late_failures(self: &Arc<Self>, declaration: &Declaration) -> Vec<ProgramReport> {
-        let dead = or_logged(self.dead_units(declaration, false).await);
+    pub(super) async fn late_failures(self: &Arc<Self>, plan: &EnginePlan) -> Vec<ProgramReport> {
+        let dead = or_logged(self.dead_units(plan, false).await);
         dead.into_iter().map(|(action, reason)| report(action, Err(ActionError::Failed(reason)))).collect()
     }
 }

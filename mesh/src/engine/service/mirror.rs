@@ -1,7 +1,7 @@
-//! Declarations from this machine's assignments in NATS, with a copy on disk.
+//! Plans from this machine's assignments in NATS, with a copy on disk.
 //!
-//! The engine removes the files of a module that has no declaration, so an assignment that is invalid, or
-//! missing without a required signature, never takes the declaration away.
+//! The engine removes the files of a module that has no plan, so an assignment that is invalid, or missing without
+//! a required signature, never takes the plan away.
 //!
 //! `Seen` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
 //! on disk may be out of date, so no module is removed until the first snapshot from the broker is complete.
@@ -19,24 +19,24 @@ use quartermaster_mesh_proto::{esc, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::sources::DeclarationsSender;
-use crate::broker::Bus;
+use super::sources::PlansSender;
+use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::seen::Seen;
-use crate::engine::declaration::{Declaration, Declarations};
+use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
-/// File name of the saved assignments in the state folder.
+/// File name of the saved assignments in the state directory.
 const SAVED: &str = "mirror.json";
 /// File name of the record of seen assignments. It ensures that older ones are rejected after a restart.
 const SEEN: &str = "seen.json";
-/// The member of the saved assignments that has their version. No module's name contains a slash.
+/// The field of the saved assignments that has their version. No module's name contains a slash.
 const FORMAT: &str = "/format";
-/// The member with the last [`Arrival`] of each module. It has the cause of a removal, which decides whether
+/// The field with the last [`Arrival`] of each module. It has the cause of a removal, which decides whether
 /// replaced files are brought back. That must still be known after a restart, even if the broker has lost it.
 const ARRIVALS: &str = "/arrivals";
 
-/// Refuses a state folder in which a newer version saved assignments.
+/// Refuses a state directory in which a newer version saved assignments.
 pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
     format::check_file_up_to(format::MIRROR, &state.join(SAVED), FORMAT)?;
     Seen::check_format(&state.join(SEEN))
@@ -45,22 +45,26 @@ pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
 #[derive(Debug, Clone)]
 pub(super) struct MirrorSource {
     pub(super) node: String,
-    /// The folder in front of all paths; usually empty.
+    /// The directory in front of all paths; usually empty.
     pub(super) prefix: String,
-    /// Folder for the saved assignments.
+    /// Directory for the saved assignments.
     pub(super) state: PathBuf,
-    pub(super) bus: Bus,
+    pub(super) connection: BrokerConnection,
     /// Public keys of the controller, which assigns the modules. If not empty, only assignments signed with
     /// one of them are accepted.
     pub(super) pins: Vec<PublicNkey>,
-    pub(super) sender: DeclarationsSender,
+    pub(super) sender: PlansSender,
 }
 
 /// Follows the assignments and publishes changes. Never ends.
 pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), String> {
     let seen = Seen::open(source.state.join(SEEN));
-    let mut watcher =
-        AssignmentWatcher::new(source.bus.clone(), Some(&source.node), source.pins.clone(), seen.clone());
+    let mut watcher = AssignmentWatcher::new(
+        source.connection.clone(),
+        Some(&source.node),
+        source.pins.clone(),
+        seen.clone(),
+    );
     let mut mirror = AssignmentMirror::open(source, seen);
     mirror.publish_saved();
 
@@ -85,7 +89,7 @@ struct SavedAssignment {
 struct AssignmentMirror {
     source: MirrorSource,
     saved: BTreeMap<String, SavedAssignment>,
-    declared: BTreeMap<String, Arc<Declaration>>,
+    declared: BTreeMap<String, Arc<EnginePlan>>,
     /// The serial number and the cause of each module's last change, which may be its removal.
     arrivals: BTreeMap<String, Arrival>,
     seen: Seen,
@@ -106,26 +110,26 @@ impl AssignmentMirror {
 
         let mut declared = BTreeMap::new();
         for (module, SavedAssignment { revision, value }) in &saved {
-            if let Ok(declaration) = Declaration::read(&source.node, module, value.as_bytes(), *revision) {
-                declared.insert(module.clone(), Arc::new(declaration.below(&source.prefix)));
+            if let Ok(plan) = EnginePlan::read(&source.node, module, value.as_bytes(), *revision) {
+                declared.insert(module.clone(), Arc::new(plan.below(&source.prefix)));
             }
         }
 
         Self { source, saved, declared, arrivals, seen, received: BTreeSet::new(), is_loaded: false }
     }
 
-    fn declarations(&self) -> Declarations {
-        let mut declarations = Declarations::new(self.declared.clone());
-        declarations.arrivals.clone_from(&self.arrivals);
-        declarations.prefix.clone_from(&self.source.prefix);
-        declarations
+    fn plans(&self) -> EnginePlans {
+        let mut plans = EnginePlans::new(self.declared.clone());
+        plans.arrivals.clone_from(&self.arrivals);
+        plans.prefix.clone_from(&self.source.prefix);
+        plans
     }
 
     /// Publishes the saved assignments until the NATS server is reached.
     fn publish_saved(&self) {
-        // If only this task was restarted, the engine has declarations already.
+        // If only this task was restarted, the engine has plans already.
         if self.source.sender.borrow().is_none() && !self.declared.is_empty() {
-            let mut saved = self.declarations();
+            let mut saved = self.plans();
             // The copy may be out of date, so the engine removes no module because of it.
             saved.is_old = true;
             self.source.sender.send_replace(Some(Arc::new(saved)));
@@ -139,8 +143,8 @@ impl AssignmentMirror {
                 self.received.insert(module.clone());
 
                 let value = String::from_utf8_lossy(&value).into_owned();
-                let declaration = Declaration::new(*assignment, value.as_bytes(), revision);
-                self.declared.insert(module.clone(), Arc::new(declaration.below(&self.source.prefix)));
+                let plan = EnginePlan::new(*assignment, value.as_bytes(), revision);
+                self.declared.insert(module.clone(), Arc::new(plan.below(&self.source.prefix)));
                 self.saved.insert(module, SavedAssignment { revision, value });
             }
             Assigned::Refused { key, .. } => {
@@ -176,20 +180,20 @@ impl AssignmentMirror {
         self.is_loaded = true;
     }
 
-    /// Keeps a module's last declaration. A module without one is marked as unreadable, so that its files
-    /// aren't removed.
+    /// Keeps a module's last plan. A module without one is marked as unreadable, so that its files aren't
+    /// removed.
     fn keep(&mut self, module: &str) {
-        let unreadable = || Arc::new(Declaration::unreadable(module.to_owned()));
+        let unreadable = || Arc::new(EnginePlan::unreadable(module.to_owned()));
         self.declared.entry(module.to_owned()).or_insert_with(unreadable);
     }
 
-    /// Passes the declarations on to the engine and saves them, if they are complete and have changed.
+    /// Passes the plans on to the engine and saves them, if they are complete and have changed.
     fn publish(&self) {
         if !self.is_loaded {
             return;
         }
 
-        let current = self.declarations();
+        let current = self.plans();
         if self.source.sender.borrow().as_deref() != Some(&current) {
             self.source.sender.send_replace(Some(Arc::new(current)));
             self.save();

@@ -1,11 +1,11 @@
 //! The engine as a service: writes the files of requests, notifies programs, removes files that are no longer
 //! declared, and writes its status.
 //!
-//! The client sends the contents of files. A request is only carried out if it matches the engine's own
-//! declaration of the module. All work on files and on the ledger goes through `Engine::on_disk`, one
-//! operation at a time. Start reading at `Engine::write_files`, and go on to `Engine::carry_out`.
+//! The client sends the contents of files. A request is only carried out if it matches the engine's own plan of the
+//! module. All work on files and on the database goes through `Engine::on_disk`, one operation at a time. Start
+//! reading at `Engine::write_files`, and go on to `Engine::carry_out`.
 //!
-//! The action for a changed file is pending in the ledger until it has run.
+//! The action for a changed file is pending in the database until it has run.
 
 mod changes;
 mod commands;
@@ -35,8 +35,8 @@ use parking_lot::Mutex;
 use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{Body, Failure, RequestCode, Write, Written};
 use quartermaster_mesh_proto::plan::OnChange;
-pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
-pub(crate) use run::{EngineError, LEDGER, RunningEngine, STATE, run_unsupervised};
+pub(crate) use run::{DATABASE_FILE, EngineError, RunningEngine, STATE, run_unsupervised};
+pub use run::{EngineConfig, EngineOptions, PlanSource, run};
 pub use status::{EngineMetrics, EngineStatus};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
@@ -48,13 +48,13 @@ use self::replaced::ReplacedTexts;
 #[cfg(test)]
 pub(crate) use self::status::ModuleFiles;
 use crate::engine::database::DatabaseError;
-use crate::engine::declaration::{Declaration, Declarations};
+use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;
-/// How long a request waits for a newer declaration before it is rejected.
+/// How long a request waits for a newer plan before it is rejected.
 const BEHIND_WAIT: Duration = Duration::from_secs(5);
 /// Retry interval for programs that couldn't be notified.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -65,22 +65,22 @@ const STATUS_RETRY: Duration = Duration::from_secs(10);
 /// How much of the stack is wiped after an operation on files.
 const WIPED_STACK_BYTES: usize = 64 * 1024;
 
-/// The current declarations; `None` until they are first loaded.
-type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>>;
+/// The current plans; `None` until they are first loaded.
+type PlansReceiver = watch::Receiver<Option<Arc<EnginePlans>>>;
 
-/// Shared by all tasks and connections, because the ledger can only be opened once.
+/// Shared by all tasks and connections, because the database can only be opened once.
 struct Engine {
     node: String,
-    /// The folder in front of all paths; usually empty. The client knows nothing of it.
+    /// The directory in front of all paths; usually empty. The client knows nothing of it.
     prefix: String,
     /// Modules whose programs an earlier run of the engine didn't notify successfully.
     pending_at_start: Vec<String>,
     writer: Mutex<FileWriter>,
     status: Mutex<EngineStatus>,
-    /// The folder of the status file.
+    /// The directory of the status file.
     state: PathBuf,
     status_changed: Notify,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
     runner: SystemRunner,
     metrics: Option<EngineMetrics>,
     writes: Semaphore,
@@ -101,18 +101,18 @@ struct Engine {
     /// The modules with an action that waits until systemd responds again.
     postponed: Mutex<BTreeSet<String>>,
     replaced: Mutex<ReplacedTexts>,
-    /// Why the ledger couldn't record the last removals.
+    /// Why the database couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
-    /// Dropped last. Signals that the ledger is closed.
+    /// Dropped last. Signals that the database is closed.
     _closing: oneshot::Sender<()>,
 }
 
 impl Engine {
-    /// Runs a blocking operation on files in a separate thread. The error is a text for the log.
+    /// Runs a blocking operation on files in a separate thread.
     async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,
         act: impl FnOnce(&Self, &mut FileWriter) -> Result<T, DatabaseError> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, DatabaseError> {
         let engine = Arc::clone(self);
         let act = move || {
             let result = act(&engine, &mut engine.writer.lock());
@@ -122,9 +122,9 @@ impl Engine {
         };
 
         match tokio::task::spawn_blocking(act).await {
-            Ok(result) => result.map_err(|error| causes(&error)),
-            Err(error) if error.is_panic() => Err("the operation failed unexpectedly".to_owned()),
-            Err(error) => Err(error.to_string()),
+            Ok(result) => result,
+            Err(error) if error.is_panic() => Err(DatabaseError::Panicked),
+            Err(error) => Err(DatabaseError::Canceled(error)),
         }
     }
 
@@ -153,13 +153,13 @@ impl Engine {
         }
     }
 
-    fn declaration(&self, module: &str) -> Option<Arc<Declaration>> {
-        self.declarations.borrow().as_ref()?.get(module).cloned()
+    fn plan(&self, module: &str) -> Option<Arc<EnginePlan>> {
+        self.plans.borrow().as_ref()?.get(module).cloned()
     }
 
     /// Writes the files of a request, and then notifies their programs.
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
-        let (declarations, declaration) = self.find_declaration(&request).await?;
+        let (plans, plan) = self.find_plan(&request).await?;
         let Write { module, files, .. } = request;
 
         // The client only sends a write when its notice is answered, so the write has waited since that came.
@@ -167,35 +167,36 @@ impl Engine {
         let mut turn = self.module_turn(&module).await;
         turn.since = announced_at.unwrap_or(turn.since);
 
-        let request = ModuleRequest::new(declarations, Arc::clone(&declaration), files);
+        let request = ModuleRequest::new(plans, Arc::clone(&plan), files);
         let result = self.carry_out(&turn, request).await;
         let result = result.map_err(|error| {
+            let error = causes(&error);
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
         let mut written = result.ok_or_else(outdated)?;
 
         if written.programs.is_empty() {
-            written.programs = self.late_failures(&declaration).await;
+            written.programs = self.late_failures(&plan).await;
         }
         Ok(written)
     }
 
-    /// Waits, with a timeout, until the engine has the declaration that the request refers to.
-    async fn find_declaration(
+    /// Waits, with a timeout, until the engine has the plan that the request refers to.
+    async fn find_plan(
         &self,
         request: &Write,
-    ) -> Result<(Arc<Declarations>, Arc<Declaration>), Failure<RequestCode>> {
-        let mut receiver = self.declarations.clone();
+    ) -> Result<(Arc<EnginePlans>, Arc<EnginePlan>), Failure<RequestCode>> {
+        let mut receiver = self.plans.clone();
         let deadline = Instant::now() + BEHIND_WAIT;
 
         loop {
             let current = receiver.borrow_and_update().clone();
             let failure = match &current {
                 None => Failure::new(RequestCode::Behind, "has not loaded the module assignments yet"),
-                Some(declarations) => match declarations.find(request) {
-                    Ok(found) => return Ok((Arc::clone(declarations), Arc::clone(found))),
-                    // The engine's declaration is newer than the request, so waiting can't help.
+                Some(plans) => match plans.find(request) {
+                    Ok(found) => return Ok((Arc::clone(plans), Arc::clone(found))),
+                    // The engine's plan is newer than the request, so waiting can't help.
                     Err(failure) if failure.code == RequestCode::Stale => return Err(failure),
                     Err(failure) => failure,
                 },
@@ -210,12 +211,7 @@ impl Engine {
 
     /// Does everything that no request asks for. Never ends.
     async fn run_background(self: Arc<Self>) -> Result<(), String> {
-        futures::join!(
-            self.follow_declarations(),
-            self.retry_pending(),
-            self.retry_units(),
-            self.write_status()
-        );
+        futures::join!(self.follow_plans(), self.retry_pending(), self.retry_units(), self.write_status());
         Ok(())
     }
 
@@ -227,7 +223,7 @@ impl Engine {
 
             let status = self.on_disk(|engine, writer| {
                 let mut status = engine.status.lock().clone();
-                status.refresh(writer.database(), engine.declarations.borrow().as_deref());
+                status.refresh(writer.database(), engine.plans.borrow().as_deref());
                 Ok(Some(status))
             });
             if let Some(status) = or_logged(status.await) {
@@ -254,10 +250,10 @@ impl Engine {
     }
 }
 
-/// Logs an error and returns the default. It is for reads of the ledger that are repeated later anyway.
-fn or_logged<T: Default>(result: Result<T, String>) -> T {
+/// Logs an error and returns the default. It is for reads of the database that are repeated later anyway.
+fn or_logged<T: Default>(result: Result<T, DatabaseError>) -> T {
     result
-        .inspect_err(|error| tracing::error!(error, "could not read the engine's database"))
+        .inspect_err(|error| tracing::error!(error = causes(error), "could not read the engine's database"))
         .unwrap_or_default()
 }
 
@@ -265,7 +261,7 @@ fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
     writer.database().modules_with_pending().into_iter().map(str::to_owned).collect()
 }
 
-/// The reply to a request whose declaration was replaced while it waited.
+/// The reply to a request whose plan was replaced while it waited.
 fn outdated() -> Failure<RequestCode> {
     Failure::new(RequestCode::Behind, "the module's assignment has just changed")
 }

@@ -1,11 +1,12 @@
 //! Processes the request `revision`, which begins a checkpoint or rolls back to one.
 //!
-//! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as
-//! they are. When a rollback returns to that revision, the client still can't fill its files, so the engine
-//! restores the checkpoint. If it isn't blocked, the notice says whether the files that follow are a rollback.
+//! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as they
+//! are. When a rollback returns to that revision, the client still can't render its files, so the engine restores
+//! the checkpoint. If it isn't blocked, the notice says whether the files that follow are a rollback.
 
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{
     Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written,
 };
@@ -13,13 +14,15 @@ use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::{Engine, outdated};
+use crate::engine::database::DatabaseError;
 use crate::engine::rollback::Announced;
 use crate::engine::writer::ModuleRequest;
 
 impl Engine {
     pub(super) async fn notice(self: Arc<Self>, notice: RevisionNotice) -> Body {
         let result = self.follow_revision(notice).await;
-        // The engine may put a folder in front of all paths (`--prefix`), of which the client knows nothing.
+        // The engine may put a directory in front of all paths (`--prefix`), of which the client knows
+        // nothing.
         self.reply_without_prefix(result)
     }
 
@@ -29,17 +32,17 @@ impl Engine {
     ) -> Result<Written, Failure<RequestCode>> {
         let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, inputs, undone_files } =
             notice;
-        let plan = plan
+        let digest = plan
             .parse()
             .map_err(|_| Failure::new(RequestCode::BadRequest, "`plan` is not a valid digest"))?;
 
-        // The declaration, the engine's own copy of the plan, is found as for a write without files.
-        let lookup = Write { module: module.clone(), plan, revision, files: Vec::new() };
-        let (declarations, declaration) = self.find_declaration(&lookup).await?;
+        // The plan is found as for a write without files.
+        let lookup = Write { module: module.clone(), plan: digest, revision, files: Vec::new() };
+        let (plans, plan) = self.find_plan(&lookup).await?;
 
         // `values` is the digest of the revision's values. If it is set, `is_rollback` is exact. Otherwise
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
-        let is_plan_rolled_back = values.is_none() && declarations.cause(&module) == ChangeCause::Rollback;
+        let is_plan_rolled_back = values.is_none() && plans.cause(&module) == ChangeCause::Rollback;
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
         let announced = Announced {
             revision,
@@ -48,8 +51,8 @@ impl Engine {
             is_undone: undone_files.is_some(),
             is_blocked,
         };
-        let mut request = ModuleRequest::checkpoint(declarations, declaration);
-        let internal = |error| Failure::new(RequestCode::Internal, error);
+        let mut request = ModuleRequest::checkpoint(plans, plan);
+        let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
 
         let turn = self.module_turn(&module).await;
         let entered = self.on_disk(move |engine, writer| {
@@ -59,7 +62,7 @@ impl Engine {
                 return Ok(None);
             }
 
-            writer.follow(&request.declaration.module, announced)?;
+            writer.follow(&request.plan.module, announced)?;
             Ok(Some(request))
         });
         let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;

@@ -1,8 +1,8 @@
 //! Starts and stops the engine.
 //!
-//! It opens the ledger and the client's socket, and runs its tasks under a supervisor. One of them follows
-//! the declarations, which come from NATS or from a folder. State that this release can't read is refused
-//! before anything is changed.
+//! It opens the database and the client's socket, and runs its tasks under a supervisor. One of them follows the
+//! plans, which come from NATS or from a directory. State that this release can't read is refused before anything
+//! is changed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,10 +21,10 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::queues::Queues;
 use super::requests::serve;
-use super::sources::follow_folder;
-use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
+use super::sources::follow_directory;
+use super::{Engine, EngineMetrics, EngineStatus, MAX_WRITES, PlansReceiver, modules_with_pending};
 use crate::broker::membership::Membership;
-use crate::broker::{BusError, BusSettings};
+use crate::broker::{ConnectionError, ConnectionSettings};
 use crate::engine::database::{DatabaseError, DatabaseStore};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::program::SystemRunner;
@@ -34,8 +34,8 @@ use crate::local::peers::bind;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
 
-/// File name of the ledger in the state folder.
-pub(crate) const LEDGER: &str = "ledger";
+/// File name of the database in the state directory.
+pub(crate) const DATABASE_FILE: &str = "ledger";
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mode of the socket: read and write for its owner and the client's group.
@@ -47,7 +47,7 @@ pub(crate) const STATE: &str = "/var/lib/quartermaster-engine";
 pub struct EngineConfig {
     pub node: String,
     pub options: EngineOptions,
-    pub source: DeclarationSource,
+    pub source: PlanSource,
     pub metrics: Option<EngineMetrics>,
 }
 
@@ -80,17 +80,17 @@ pub struct EngineOptions {
 }
 
 #[derive(Debug, Clone)]
-pub enum DeclarationSource {
-    Folder {
+pub enum PlanSource {
+    Directory {
         /// Contains one `<escaped module name>.json` per module.
-        folder: PathBuf,
+        directory: PathBuf,
         /// Interval between checks for changes.
         every: Duration,
     },
     /// The assignments in NATS: the bucket entries that give modules to this machine.
     Mirror {
         /// Connection with the engine's own credentials.
-        bus: BusSettings,
+        connection: ConnectionSettings,
         /// Public keys of the controller, the operator's signing key. If not empty, only assignments signed
         /// with one of them are accepted.
         pins: Vec<PublicNkey>,
@@ -108,13 +108,13 @@ pub enum EngineError {
     Root { root: String, source: PathError },
     #[error("the Unix user given with --client cannot be found")]
     Client(#[from] FileFailure),
-    /// One of the engine's own files or folders can't be created or read.
+    /// One of the engine's own files or directories can't be created or read.
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
     #[error("cannot listen on {path}")]
     Socket { path: String, source: std::io::Error },
     #[error(transparent)]
-    Bus(#[from] BusError),
+    BrokerConnection(#[from] ConnectionError),
     #[error("the engine cannot continue: {why}")]
     Fatal {
         /// The task that failed, and the reason.
@@ -133,7 +133,7 @@ impl EngineError {
 #[derive(Debug, Clone)]
 pub struct RunningEngine {
     overseer: SupervisorHandle,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
 }
 
 impl RunningEngine {
@@ -141,9 +141,9 @@ impl RunningEngine {
         self.overseer.heartbeat()
     }
 
-    /// The number of declared modules, or `None` if the declarations aren't loaded yet.
+    /// The number of declared modules, or `None` if the plans aren't loaded yet.
     pub fn modules(&self) -> Option<usize> {
-        self.declarations.borrow().as_ref().map(|declarations| declarations.iter().count())
+        self.plans.borrow().as_ref().map(|plans| plans.iter().count())
     }
 }
 
@@ -156,10 +156,10 @@ pub async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<(), EngineError> {
     let socket_path = settings.options.socket.clone();
-    let PreparedEngine { tasks, declarations, is_ending, closed } = prepare(settings).await?;
+    let PreparedEngine { tasks, plans, is_ending, closed } = prepare(settings).await?;
     let overseer = tasks.supervise("engine");
     tracing::info!(socket = %socket_path.display(), "the engine is listening");
-    begun(RunningEngine { overseer: overseer.clone(), declarations });
+    begun(RunningEngine { overseer: overseer.clone(), plans });
 
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -172,7 +172,7 @@ pub async fn run(
 
     // Remove the socket, so that clients wait for the next engine.
     fs::remove_file(&socket_path).or_log("remove the socket");
-    // Wait until the ledger is closed, so that the next engine can open it.
+    // Wait until the database is closed, so that the next engine can open it.
     tokio::time::timeout(STOP_TIMEOUT, closed).await.or_log("close the database");
     ended
 }
@@ -186,13 +186,13 @@ pub(crate) async fn run_unsupervised(settings: EngineConfig) -> Result<(), Engin
 /// An engine whose tasks are ready to start.
 struct PreparedEngine {
     tasks: Tasks,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
     is_ending: Arc<AtomicBool>,
-    /// Completes when the ledger is closed again.
+    /// Completes when the database is closed again.
     closed: oneshot::Receiver<()>,
 }
 
-/// Opens the ledger and the socket.
+/// Opens the database and the socket.
 async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> {
     let EngineConfig { node, options, source, metrics } = settings;
     let EngineOptions { state, socket: socket_path, roots, commands, client, user_units, prefix } = options;
@@ -205,13 +205,13 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     // State that this release can't read is refused before anything is changed.
     check_format(&state)?;
     Membership::check_pins(&state).map_err(file)?;
-    let store = DatabaseStore::open(&state.join(LEDGER))?;
+    let store = DatabaseStore::open(&state.join(DATABASE_FILE))?;
 
     let client_group = accounts.group_of(&client);
     let mut writer = FileWriter::new(store, roots, accounts);
     remove_unfinished_files(&mut writer)?;
 
-    let (sender, declarations) = watch::channel(None);
+    let (sender, plans) = watch::channel(None);
     let (closing, closed) = oneshot::channel();
     let prefix = prefix.unwrap_or_default().trim_end_matches('/').to_owned();
     let engine = Arc::new(Engine {
@@ -222,7 +222,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         status: Mutex::new(EngineStatus { node: node.clone(), ..EngineStatus::default() }),
         state: state.clone(),
         status_changed: Notify::new(),
-        declarations: declarations.clone(),
+        plans: plans.clone(),
         runner: SystemRunner::new(commands, user_units),
         metrics,
         writes: Semaphore::new(MAX_WRITES),
@@ -250,34 +250,36 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
 
     let connected = engine.metrics.as_ref().map(|metrics| metrics.connected.clone());
     match source {
-        DeclarationSource::Folder { folder, every } => {
+        PlanSource::Directory { directory, every } => {
             // An engine that needs no broker counts as connected.
             if let Some(connected) = connected {
                 connected.set(1);
             }
             tasks.add("declarations", &sender, move |sender| {
-                follow_folder(node.clone(), folder.clone(), every, sender)
+                follow_directory(node.clone(), directory.clone(), every, sender)
             });
         }
-        DeclarationSource::Mirror { bus, pins } => {
-            let (bus, _) = Membership::connect(bus, &pins, &state, &mut tasks).await?;
+        PlanSource::Mirror { connection, pins } => {
+            let (connection, _) = Membership::connect(connection, &pins, &state, &mut tasks).await?;
             if let Some(connected) = connected {
-                tasks.add("connection", &bus, move |bus| bus.export_connection(connected.clone()));
+                tasks.add("connection", &connection, move |connection| {
+                    connection.export_connection(connected.clone())
+                });
             }
-            let source = MirrorSource { node, prefix, state, bus, pins, sender };
+            let source = MirrorSource { node, prefix, state, connection, pins, sender };
             tasks.add("declarations", &source, follow_assignments);
         }
     }
 
     tasks.add("requests", &engine, move |engine| serve(Arc::clone(&socket), client_id, engine));
-    Ok(PreparedEngine { tasks, declarations, is_ending: Arc::clone(&engine.is_ending), closed })
+    Ok(PreparedEngine { tasks, plans, is_ending: Arc::clone(&engine.is_ending), closed })
 }
 
 /// Removes the temporary files that an earlier run has left behind, and undoes the change in which it ended.
 fn remove_unfinished_files(writer: &mut FileWriter) -> Result<(), DatabaseError> {
     let swept = writer.sweep();
     writer.settle_all();
-    // Candidates are the temporary files on which a module's `validate` command runs. The ledger lists them
+    // Candidates are the temporary files on which a module's `validate` command runs. The database lists them
     // only so that `sweep` finds them.
     writer.forget_candidates()?;
 
@@ -291,7 +293,7 @@ fn parse_roots(roots: &[String]) -> Result<Roots, EngineError> {
     let mut allowed = Roots::default();
     for root in roots {
         allowed.add(root).map_err(|source| EngineError::Root { root: root.clone(), source })?;
-        // Warn early about folders that are read-only or not allowed by the systemd unit.
+        // Warn early about directories that are read-only or not allowed by the systemd unit.
         if let Err(error) = access(root, Access::WRITE_OK) {
             tracing::warn!(root, %error, "cannot write files in this directory (--root)");
         }

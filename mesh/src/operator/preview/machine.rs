@@ -1,7 +1,7 @@
 //! The files of one machine, and what keeps it from writing them.
 //!
-//! The preview works this out on the operator's side, before and after a change, with stand-ins for the
-//! values that the operator doesn't know. Items are filled first, because files contain them.
+//! The preview works this out on the operator's side, before and after a change, with dummy values for the values
+//! that the operator doesn't know. Items are rendered first, because files contain them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +12,11 @@ use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_render::check::ContentSource;
 use quartermaster_mesh_render::render::Consumers;
 
+use super::dummy_values::{KnownItems, KnownValues, PreviewText};
 use super::pitfalls;
 use super::plans::{CachedSource, LoadedModule, Plans};
 use super::problems::Problem;
-use super::stand_ins::{KnownItems, KnownValues, PreviewText};
-use super::view::{MeshView, Placed};
+use super::view::{MachineModule, MeshView};
 use crate::control::state::Inputs;
 
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ pub(crate) struct MachinePreview<'a> {
 
 /// A module of the machine whose templates are loaded.
 struct RenderableModule<'a> {
-    placed: Placed<'a>,
+    placed: MachineModule<'a>,
     /// With the machine's name and groups, if a template reads them.
     plan: Cow<'a, Plan>,
     sources: &'a [CachedSource],
@@ -85,7 +85,7 @@ impl<'a> MachinePreview<'a> {
                 None => {}
             }
         }
-        machine.check_folders();
+        machine.check_directories();
 
         // Items come first, because files contain them. They contain neither collections nor consumers.
         for &RenderableModule { placed, ref plan, sources } in &modules {
@@ -126,7 +126,7 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Adds the files of a plan. A path that two modules declare is shown with the first.
-    fn declare(&mut self, Placed { module, inputs, .. }: Placed<'a>, plan: &'a Plan) {
+    fn declare(&mut self, MachineModule { module, inputs, .. }: MachineModule<'a>, plan: &'a Plan) {
         let contents = &plan.contents;
         self.items.extend(contents.items.iter().map(|item| ((module, item.collection.as_str()), None)));
 
@@ -152,25 +152,25 @@ impl<'a> MachinePreview<'a> {
         }
     }
 
-    /// Finds the files whose folder is declared as a file.
-    fn check_folders(&mut self) {
+    /// Finds the files whose directory is declared as a file.
+    fn check_directories(&mut self) {
         for (path, file) in &self.files {
             let mut rest = *path;
-            while let Some((folder, _)) = rest.rsplit_once('/') {
+            while let Some((directory, _)) = rest.rsplit_once('/') {
                 if let Some(taken) =
-                    self.files.get(folder).filter(|taken| *taken.write != WriteMode::Directory)
+                    self.files.get(directory).filter(|taken| *taken.write != WriteMode::Directory)
                 {
                     let other = taken.module.to_owned();
                     let conflict =
-                        Problem::Conflict { path: (*path).to_owned(), other, taken: folder.to_owned() };
+                        Problem::Conflict { path: (*path).to_owned(), other, taken: directory.to_owned() };
                     self.problems.insert((file.module, conflict));
                 }
-                rest = folder;
+                rest = directory;
             }
         }
     }
 
-    /// Fills a file or an item, and records its problems.
+    /// Renders a file or an item, and records its problems.
     fn render(&mut self, module: &'a str, source: &CachedSource, known: &KnownValues<'_>) -> Rc<PreviewText> {
         let text = source.render(known);
         let mut note = |problem| self.problems.insert((module, problem));
@@ -189,8 +189,8 @@ impl<'a> MachinePreview<'a> {
         if let Some(error) = text.fault.clone() {
             note(Problem::Fails { place: Some(source.place.clone()), error });
         }
-        // A doubt is an error that the real values may not cause. The stand-in for a missing list or map is
-        // bound to cause one, and the missing value is reported already.
+        // A doubt is an error that the real values may not cause. The dummy value for a missing list or map
+        // is bound to cause one, and the missing value is reported already.
         if text.missing.is_empty()
             && let Some(error) = text.doubt.clone()
         {
@@ -205,9 +205,9 @@ impl KnownItems {
         match &item.content {
             Some(content) if item.missing.is_empty() => {
                 self.texts.insert(contributor.to_owned(), String::from_utf8_lossy(content).into_owned());
-                self.stand_ins.extend(item.stand_ins.iter().cloned());
+                self.dummy_values.extend(item.dummy_values.iter().cloned());
             }
-            // The machine keeps the last item that it could fill.
+            // The machine keeps the last item that it could render.
             _ => self.is_partial = true,
         }
     }

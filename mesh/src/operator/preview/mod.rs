@@ -1,15 +1,16 @@
-//! Fills the files of machines before a change is applied, with the code that the machines use.
+//! Renders the files of machines before a change is applied, with the code that the machines use.
 //!
-//! A [`Preview`] has two views of the mesh, before and after. It works out a [`MachinePreview`] in both for
-//! each machine that the change concerns, and compares their problems and their files. A template is filled
-//! once for each combination of the values that it reads, however many machines have it.
+//! A [`Preview`] has two views of the mesh, before and after. It works out a [`MachinePreview`] in both for each
+//! machine that the change concerns, and compares their problems and their files. A template is rendered once for
+//! each combination of the values that it reads, however many machines have it.
 //!
-//! `Placed` is a module on one machine. A change *names* it if it alters its plan or values there, or if the
-//! operator has set them again.
+//! A change *names* a module on a machine if it alters its plan or values there, or if the operator has set them
+//! again.
 
 mod changes;
 mod collectors;
 mod computed;
+mod dummy_values;
 mod guard;
 mod machine;
 mod names;
@@ -17,7 +18,6 @@ mod pitfalls;
 mod plans;
 mod problems;
 mod secrets;
-mod stand_ins;
 mod unified;
 mod view;
 
@@ -36,7 +36,7 @@ pub(crate) use secrets::{SecretPreview, SecretReaders};
 use self::changes::ChangeList;
 use self::plans::Plans;
 use self::problems::{Locate, Problem, ProblemList};
-use self::view::{MeshView, Placed};
+use self::view::{MachineModule, MeshView};
 use super::{Change, ModuleChange, Removal};
 use crate::control::state::{DeclaredState, Snapshot};
 
@@ -54,7 +54,6 @@ pub(crate) fn from_nothing(declared: DeclaredState) -> BTreeMap<String, ModuleCh
 }
 
 impl<'a> Preview<'a> {
-    /// `modules` are the consequences of a change of the snapshot.
     pub(crate) async fn new(
         snapshot: &'a Snapshot,
         modules: &'a BTreeMap<String, ModuleChange>,
@@ -77,7 +76,7 @@ impl<'a> Preview<'a> {
         // Templates are only loaded for modules whose files can change. Besides the named ones, these are the
         // *providers* of services, if a named module is a *consumer*, which lists the services that it uses
         // as `provisions`: a provider's files can list its consumers.
-        let mut concerned: Vec<Placed<'a>> = Vec::new();
+        let mut concerned: Vec<MachineModule<'a>> = Vec::new();
         for (module, change) in modules {
             for view in views {
                 concerned.extend(change.named.keys().filter_map(|node| view.get(node, module)));
@@ -142,7 +141,7 @@ impl<'a> Preview<'a> {
     fn untyped_values(&self, node: &'a str) -> Vec<(&'a str, Problem)> {
         let (before, _) = &self.before;
         let (after, _) = &self.after;
-        let follows_ansible = |placed: Placed<'_>| {
+        let follows_ansible = |placed: MachineModule<'_>| {
             self.plans
                 .get(placed)
                 .is_some_and(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
@@ -156,7 +155,7 @@ impl<'a> Preview<'a> {
             // followed Ansible's rules before.
             let has_module = |other: &&String| old.plan_of(other).is_some();
             let earlier = old.plan_of(node).or_else(|| old.plan_of(old.machines.keys().find(has_module)?));
-            if earlier.is_some_and(|plan| follows_ansible(Placed { plan, ..placed })) {
+            if earlier.is_some_and(|plan| follows_ansible(MachineModule { plan, ..placed })) {
                 continue;
             }
 
@@ -170,7 +169,6 @@ impl<'a> Preview<'a> {
         problems
     }
 
-    /// `removal` is what the operator has chosen for the files that leave their modules.
     pub(crate) fn changes(&self, removal: Removal) -> Vec<FileChange<'_>> {
         let mut changes = ChangeList::default();
         for node in &self.machines {

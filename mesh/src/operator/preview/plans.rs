@@ -1,7 +1,7 @@
 //! Reads each plan of a mesh once, and the templates of those that a change concerns.
 //!
-//! Many machines share a plan, so the preview of a change parses it once and caches the filled texts. Plans
-//! that differ only in their placement values share their templates and results.
+//! Many machines share a plan, so the preview of a change parses it once and caches the rendered texts. Plans that
+//! differ only in their placement values share their templates and results.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning}
 use quartermaster_mesh_render::render::Consumers;
 
 use super::computed::Computations;
-use super::stand_ins::{Destination, KnownValues, PreviewText};
-use super::view::{MeshView, Placed};
-use crate::broker::Bus;
+use super::dummy_values::{Destination, KnownValues, PreviewText};
+use super::view::{MachineModule, MeshView};
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ANY_NODE, read_plan};
 
@@ -30,7 +30,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Where templates come from.
 #[derive(Clone, Copy)]
 pub(crate) struct Archives<'a> {
-    pub bus: Option<&'a Bus>,
+    pub connection: Option<&'a BrokerConnection>,
     /// Those that needn't be fetched.
     pub known: &'a BTreeMap<Digest, Templates>,
 }
@@ -88,11 +88,11 @@ impl Plans {
         found
     }
 
-    pub(super) fn get(&self, placed: Placed<'_>) -> Option<&Plan> {
+    pub(super) fn get(&self, placed: MachineModule<'_>) -> Option<&Plan> {
         self.plans.get(&placed.plan)?.as_ref()
     }
 
-    pub(super) fn loaded(&self, placed: Placed<'_>) -> Option<&LoadedModule> {
+    pub(super) fn loaded(&self, placed: MachineModule<'_>) -> Option<&LoadedModule> {
         self.loaded.get(&placed.plan).map(Rc::as_ref)
     }
 
@@ -132,7 +132,7 @@ impl Plans {
             return consumers;
         }
 
-        for placed @ Placed { node, module, .. } in view.all() {
+        for placed @ MachineModule { node, module, .. } in view.all() {
             if let Some(plan) = self.get(placed).filter(|plan| !plan.contents.provisions.is_empty())
                 && let Ok(key) = key::module_key(node, module)
             {
@@ -152,7 +152,7 @@ impl Archives<'_> {
             return Ok(templates.clone());
         }
 
-        let fetcher = Fetcher::new(self.bus.cloned());
+        let fetcher = Fetcher::new(self.connection.cloned());
         let reply = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(fetcher.fetch(&plan.reference))).await;
         let bytes = reply.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if Digest::of(&bytes) != plan.digest {

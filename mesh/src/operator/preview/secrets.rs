@@ -1,8 +1,8 @@
 //! Which machines can get a secret, and which lack one.
 //!
-//! The review of a folder finds unused and missing secrets with this, from their names alone. A module's own
-//! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine.
-//! Each use of a provision, a `Binding`, may have a credential in the vault.
+//! The review of a directory finds unused and missing secrets with this, from their names alone. A module's own
+//! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine. Each
+//! use of a provision, a `Binding`, may have a credential in the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,7 +170,7 @@ impl<'a> SecretReaders<'a> {
             effect.staged |= has_policy && !is_for_one_machine;
             effect.replacements.extend(deleted.then_some(new));
             for (path, file) in preview.machine(node).files {
-                let has_secret = file.text.is_some_and(|text| text.stand_ins.contains(&label));
+                let has_secret = file.text.is_some_and(|text| text.dummy_values.contains(&label));
                 if has_secret && file.module == module_of(name) {
                     effect.files.insert(path.to_owned());
                 }

@@ -3,8 +3,8 @@
 //! The vault still checks access, writes the audit log, and numbers and announces changes. For that, it
 //! records the last known version of each value in its own store.
 //!
-//! So a value has two numbers: its *version* in the external store, and that of its last *change* in the
-//! vault, which machines get as its version. `on_vault` runs a closure while the vault is locked.
+//! So a value has two numbers: its *version* in the external store, and that of its last *change* in the vault,
+//! which machines get as its version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ pub(crate) type StoreReply<'a, T> = BoxFuture<'a, Result<T, ExternalError>>;
 pub trait ExternalStore: Send + Sync {
     fn read<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalValue>;
     fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata>;
-    /// Lists the names in a folder. Names that end with `/` are folders.
-    fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>>;
+    /// Lists the names in a directory. Names that end with `/` are directories.
+    fn list<'a>(&'a self, directory: &'a str) -> StoreReply<'a, Vec<String>>;
     /// Writes a value if `last` is still its latest version. Otherwise, the error is
     /// [`ExternalError::Conflict`].
     fn write<'a>(
@@ -47,8 +47,8 @@ pub trait ExternalStore: Send + Sync {
     fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()>;
     /// Interval between checks for changes made by others.
     fn poll_interval(&self) -> Duration;
-    /// Keeps the login valid while no requests are made. It never ends.
-    fn keep_login(&self) -> StoreReply<'_, ()> {
+    /// Keeps the token valid while no requests are made. It never ends.
+    fn keep_token_valid(&self) -> StoreReply<'_, ()> {
         Box::pin(std::future::pending())
     }
 }
@@ -63,8 +63,8 @@ const WRITE_TRIES: usize = 3;
 const NAMES_AT_ONCE: usize = 8;
 /// Maximum number of names to check for changes. The rest is ignored, with a warning.
 const MAX_NAMES: usize = 100_000;
-/// The top-level folders with secrets.
-const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
+/// The top-level directories with secrets.
+const DIRECTORIES: [&str; 3] = ["own", "provision", "pair"];
 /// The content of a staged deletion. Only its name counts.
 const DELETION: &[u8] = b"delete";
 
@@ -338,7 +338,7 @@ impl ExternalValues<'_> {
 
     /// Checks the store for changes made by others.
     async fn check_all(&self) -> Result<(), SecretError> {
-        let mut names = self.names("", &FOLDERS).await?;
+        let mut names = self.names("", &DIRECTORIES).await?;
 
         // Also check the known names that are no longer listed. They may have been deleted.
         let known = self.service.on_vault(|vault| Ok(vault.list())).await?;
@@ -380,22 +380,23 @@ impl ExternalValues<'_> {
         noted.await
     }
 
-    /// Lists the secrets in these folders, whose names have the `prefix` in front of them in the store.
-    async fn names(&self, prefix: &str, folders: &[&str]) -> Result<BTreeSet<String>, SecretError> {
+    /// Lists the secrets in these directories, whose names have the `prefix` in front of them in the store.
+    async fn names(&self, prefix: &str, directories: &[&str]) -> Result<BTreeSet<String>, SecretError> {
         let mut names = BTreeSet::new();
-        let mut folders: Vec<String> = folders.iter().map(|&folder| folder.to_owned()).collect();
+        let mut directories: Vec<String> =
+            directories.iter().map(|&directory| directory.to_owned()).collect();
 
-        while let Some(folder) = folders.pop() {
-            for name in self.store.list(&format!("{prefix}{folder}")).await? {
-                let path = format!("{folder}/{}", name.trim_end_matches('/'));
+        while let Some(directory) = directories.pop() {
+            for name in self.store.list(&format!("{prefix}{directory}")).await? {
+                let path = format!("{directory}/{}", name.trim_end_matches('/'));
                 if name.ends_with('/') {
-                    folders.push(path);
+                    directories.push(path);
                 } else if secret_name(&path).is_ok() {
                     names.insert(path);
                 }
             }
 
-            if names.len() + folders.len() > MAX_NAMES {
+            if names.len() + directories.len() > MAX_NAMES {
                 tracing::warn!(
                     MAX_NAMES,
                     "the key-value store has too many secrets: changes to those beyond the limit are not detected"

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::operator::{OwnBroker, Site};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::require;
@@ -56,7 +56,7 @@ impl Fleet {
     /// Starts machines and waits until their files have this content.
     pub async fn machines(&self, names: &str, content: &str) -> EmulatedMachines {
         let machines = self.mesh.machines(names).await.unwrap();
-        for some in (1..machines.folders.len()).step_by(100) {
+        for some in (1..machines.directories.len()).step_by(100) {
             Self::until(true, async || machines.count(content) >= some).await;
         }
         Self::all_have(&machines, content).await;
@@ -64,7 +64,7 @@ impl Fleet {
     }
 
     pub async fn all_have(machines: &EmulatedMachines, content: &str) {
-        Self::until((content, machines.folders.len()), async || (content, machines.count(content))).await;
+        Self::until((content, machines.directories.len()), async || (content, machines.count(content))).await;
     }
 
     /// Like [`eventually_equals`], for expensive checks.
@@ -86,11 +86,15 @@ impl Fleet {
     }
 
     /// Connects with the credentials of the client that has joined in this folder.
-    pub async fn login(&self, node: &str, folder: &str) -> Result<Bus, async_nats::ConnectError> {
+    pub async fn login(
+        &self,
+        node: &str,
+        folder: &str,
+    ) -> Result<BrokerConnection, async_nats::ConnectError> {
         let credentials = Some(self.mesh.dir.join(folder).join("provisioner-broker"));
-        Bus::connect_once(BusSettings {
+        BrokerConnection::connect_once(ConnectionSettings {
             servers: self.broker().servers,
-            account: Account::Provisioner { node: node.to_owned() },
+            account: Account::Client { node: node.to_owned() },
             credentials,
         })
         .await

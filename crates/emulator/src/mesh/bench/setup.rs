@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::client::service::machine_key;
 use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
 use quartermaster_mesh::signer::SigningNkey;
@@ -36,10 +36,10 @@ pub(super) struct BenchMesh {
     mesh: LocalMesh,
     /// Port of the broker's monitoring page.
     pub(super) monitor: u16,
-    /// A connection with the login that writes assignments and the registry.
-    pub(super) controller: Bus,
-    /// A connection with the login that writes config values.
-    pub(super) configurer: Bus,
+    /// A connection with the account that writes assignments and the registry.
+    pub(super) controller: BrokerConnection,
+    /// A connection with the account that writes config values.
+    pub(super) configurer: BrokerConnection,
     pub(super) programs: Programs,
     /// Deleted on drop.
     _dir: TempDir,
@@ -79,8 +79,8 @@ impl BenchMesh {
 
         write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
         programs.vault(&mesh).await?;
-        for folder in ["root", "commands"] {
-            fs::create_dir_all(dir.join(NODE).join(folder))
+        for directory in ["root", "commands"] {
+            fs::create_dir_all(dir.join(NODE).join(directory))
                 .map_err(StageError::setup("the machine's directory"))?;
         }
         let user = rustix::process::geteuid().as_raw().to_string();
@@ -101,7 +101,7 @@ impl BenchMesh {
         self.mesh.dir.join(NODE).join("client")
     }
 
-    pub(super) async fn connect_as_client(&self) -> Result<Bus, StageError> {
+    pub(super) async fn connect_as_client(&self) -> Result<BrokerConnection, StageError> {
         self.mesh.connect(&client_account()).await
     }
 
@@ -163,8 +163,7 @@ impl BenchMesh {
                     path.display()
                 );
             }
-            // `owned` files are written as a whole. `placement` has values that are part of the assignment,
-            // here that of `${dir:data}`.
+            // The placement value is that of `${dir:data}`.
             let value = format!(
                 r#"{{"node":"{NODE}","module":"{name}","provisioning":{{"templates":{{"reference":"file:{}","digest":"{digest}"}},"files":[{files}],"placement":{{"dir":{{"data":"/srv"}}}},"secrets":[{{"name":"pw"}}]}}}}"#,
                 archive.display()
@@ -175,7 +174,7 @@ impl BenchMesh {
     }
 }
 
-/// The broker login of the machine's client.
+/// The broker credentials of the machine's client.
 fn client_account() -> Account {
-    Account::Provisioner { node: NODE.to_owned() }
+    Account::Client { node: NODE.to_owned() }
 }

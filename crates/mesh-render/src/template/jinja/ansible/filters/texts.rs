@@ -1,18 +1,12 @@
 //! The filters of Jinja and Ansible for texts and paths. Some also serve as methods of Python's `str`.
 //!
-//! Each [`Builtin`] has a filter's names, its parameters and its function. `call.input` is the value before
-//! the `|`. `bounded` refuses results that are too large, `same_markup` keeps text marked as escaped for
-//! HTML, and `noted` records what a text was made from, for the check of secrets.
-//!
-//! That check compares what a program would read from the finished file with the secret itself. Results must
-//! equal Ansible's, so the special cases and defaults here are those of Python, Jinja and Ansible. The
-//! parameters `*` and `**` take further positional and named arguments.
+//! Results must equal Ansible's, so the special cases and defaults here are those of Python, Jinja and Ansible.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use minijinja::Value;
 
-use super::encodings::noted;
+use super::encodings::record_encoding;
 use super::operators::{printf, same_markup};
 use super::python::{ITEM_SIZE, Outcome, bounded, dict, escaped, list, refuse, string, text, tuple};
 use super::{Builtin, Call};
@@ -60,9 +54,9 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("comment", "style decoration beginning end prefix postfix prefix_count postfix_count", comment),
     Builtin("basename", "", |call| Ok(split_path(string(call.input)?).1.into())),
     Builtin("dirname", "", |call| {
-        let (folder, _) = split_path(string(call.input)?);
-        let trimmed = folder.trim_end_matches('/');
-        Ok(if trimmed.is_empty() { folder } else { trimmed }.into())
+        let (directory, _) = split_path(string(call.input)?);
+        let trimmed = directory.trim_end_matches('/');
+        Ok(if trimmed.is_empty() { directory } else { trimmed }.into())
     }),
     Builtin("splitext", "", |call| {
         let path = string(call.input)?;
@@ -236,7 +230,7 @@ fn indent(call: &Call<'_>) -> Outcome {
         bounded(out.len())?;
     }
 
-    Ok(same_markup(call.input, noted(call, call.input, &out, None, [first, ""])?))
+    Ok(same_markup(call.input, record_encoding(call, call.input, &out, None, [first, ""])?))
 }
 
 fn truncate(call: &Call<'_>) -> Outcome {
@@ -352,11 +346,15 @@ fn comment(call: &Call<'_>) -> Outcome {
     }
 
     let written = join(&lines, "\n")?;
-    // `noted` needs the text around the input. `body` isn't found if its empty lines were trimmed above.
+    // `record_encoding` needs the text around the input. `body` isn't found if its empty lines were trimmed above.
     match string(&written)?.split_once(&body) {
-        Some((before, after)) => {
-            noted(call, call.input, string(&written)?, None, [&format!("{before}{decoration}"), after])
-        }
+        Some((before, after)) => record_encoding(
+            call,
+            call.input,
+            string(&written)?,
+            None,
+            [&format!("{before}{decoration}"), after],
+        ),
         None => Ok(written.clone()),
     }
 }

@@ -1,10 +1,8 @@
-//! Fills one file or item, with stand-ins for the values that an operator doesn't know, and decides whether a
+//! Renders one file or item, with dummy values for the values that an operator doesn't know, and decides whether a
 //! failure is certain or may be due to them.
 //!
 //! The preview of a change has no secrets, no values of providers, and none that are yet to be set. It
 //! inserts a made-up token for each, and replaces that with a label such as `<secret:key>` in the result.
-//!
-//! `Computations` knows which values a Jinja template computes with, instead of only printing them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +15,7 @@ use quartermaster_mesh_proto::plan::{Plan, WriteMode};
 use quartermaster_mesh_proto::records::Served;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::value::Json;
-use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, Want};
+use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, NeededValue};
 use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use quartermaster_mesh_render::managed::{self, FileClaims};
 use quartermaster_mesh_render::render::{
@@ -26,9 +24,9 @@ use quartermaster_mesh_render::render::{
 use quartermaster_mesh_render::template::{Placeholder, Value};
 
 use super::computed::Computations;
-use super::view::Placed;
+use super::view::MachineModule;
 
-/// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
+/// A label such as `<secret:key>` isn't valid in every format. So a template is rendered with words, or else
 /// with numbers, which begin like this and are replaced afterwards.
 const WORD: &str = "standin";
 const NUMBER: &str = "7";
@@ -36,16 +34,16 @@ const NUMBER: &str = "7";
 /// The result for a file or an item.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PreviewText {
-    /// `None` if it can't be filled here.
+    /// `None` if it can't be rendered here.
     pub content: Option<Vec<u8>>,
-    /// Why machines can't fill it either.
+    /// Why machines can't render it either.
     pub fault: Option<String>,
     /// An error that machines may not have, with the real values.
     pub doubt: Option<String>,
-    pub stand_ins: BTreeSet<String>,
+    pub dummy_values: BTreeSet<String>,
     /// The values that operators have yet to set, by kind and name.
     pub missing: BTreeSet<(String, String)>,
-    /// Machines get this content, with the real values in place of the stand-ins.
+    /// Machines get this content, with the real values in place of the dummy values.
     pub is_exact: bool,
 }
 
@@ -59,14 +57,14 @@ pub(super) enum Destination {
 #[derive(Debug, Default)]
 pub(super) struct KnownItems {
     pub texts: BTreeMap<String, String>,
-    pub stand_ins: BTreeSet<String>,
-    /// Some items could not be filled here.
+    pub dummy_values: BTreeSet<String>,
+    /// Some items could not be rendered here.
     pub is_partial: bool,
 }
 
 /// What an operator knows of the values of a module on a machine.
 pub(super) struct KnownValues<'a> {
-    pub placed: Placed<'a>,
+    pub placed: MachineModule<'a>,
     pub plan: &'a Plan,
     pub collections: &'a BTreeMap<String, KnownItems>,
     /// By provision.
@@ -77,10 +75,10 @@ pub(super) struct KnownValues<'a> {
 struct Attempt<'a> {
     prefix: &'static str,
     plan: Cow<'a, Plan>,
-    found: BTreeMap<Want, ValueState>,
+    found: BTreeMap<NeededValue, ValueState>,
     /// What is inserted for each `kind:name`.
     tokens: BTreeMap<String, String>,
-    /// The values that are stand-ins or contain some, as `kind:name`.
+    /// The values that are dummy values or contain some, as `kind:name`.
     unknown: BTreeSet<String>,
     /// A collection differs from the real one, which may change the meaning of the text around it.
     has_unknown_items: bool,
@@ -95,15 +93,15 @@ impl KnownValues<'_> {
             Meaning::Placement(kind, name) => {
                 Some(TextId::of(self.plan.placement.get(kind)?.get(name)?.get()))
             }
-            Meaning::Want(Want::Config(name)) => self.placed.inputs.get(name).copied(),
-            Meaning::Want(Want::Collection(name)) => {
+            Meaning::Needed(NeededValue::Config(name)) => self.placed.inputs.get(name).copied(),
+            Meaning::Needed(NeededValue::Collection(name)) => {
                 Some(TextId::of(format!("{:?}", self.collections.get(name)?)))
             }
-            Meaning::Want(Want::Consumers(name)) => {
+            Meaning::Needed(NeededValue::Consumers(name)) => {
                 Some(TextId::of(format!("{:?}", self.consumers.get(name)?)))
             }
-            // These always get stand-ins, which are the same on all machines.
-            Meaning::Want(Want::Vault(_) | Want::Bound { .. }) | Meaning::Bound(..) => None,
+            // These always get dummy values, which are the same on all machines.
+            Meaning::Needed(NeededValue::Vault(_) | NeededValue::Bound { .. }) | Meaning::Bound(..) => None,
         };
         meanings.iter().map(id).collect()
     }
@@ -115,7 +113,7 @@ impl KnownValues<'_> {
         computed: &Computations,
     ) -> PreviewText {
         let first = self.attempt(source, WORD).run(source, destination, computed);
-        if first.content.is_some() || first.stand_ins.is_empty() {
+        if first.content.is_some() || first.dummy_values.is_empty() {
             return first;
         }
 
@@ -143,13 +141,13 @@ impl KnownValues<'_> {
                     attempt.add(self, placeholder, meaning);
                 }
 
-                // Some values are only required in the branch that is taken. Each stand-in may reveal
+                // Some values are only required in the branch that is taken. Each dummy value may reveal
                 // another.
                 while let Some(found) = attempt.missing_in_branch(source)
                     && let Some((_, meaning)) =
                         parsed.template.placeholders().zip(meanings).find(|(other, _)| *other == found)
                     && !attempt.text.missing.contains(&(found.kind.clone(), found.name.clone()))
-                    && matches!(meaning, Meaning::Placement(..) | Meaning::Want(Want::Config(_)))
+                    && matches!(meaning, Meaning::Placement(..) | Meaning::Needed(NeededValue::Config(_)))
                 {
                     attempt.add(self, &Placeholder { is_optional: false, ..found.clone() }, meaning);
                 }
@@ -166,7 +164,7 @@ impl Attempt<'_> {
         values.missing_in_branch(source)
     }
 
-    /// Provides the value for a placeholder, or its stand-in.
+    /// Provides the value for a placeholder, or its dummy value.
     fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &Meaning) {
         let name = format!("{}:{}", placeholder.kind, placeholder.name);
         let want = match meaning {
@@ -178,35 +176,35 @@ impl Attempt<'_> {
                 return;
             }
             Meaning::Bound(want, key) => return self.add_bound(want, key, name),
-            Meaning::Want(want) if self.found.contains_key(want) => return,
-            Meaning::Want(want) => want,
+            Meaning::Needed(want) if self.found.contains_key(want) => return,
+            Meaning::Needed(want) => want,
         };
 
         let value = match want {
-            Want::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
-            Want::Bound { .. } => return,
-            Want::Config(key) => {
+            NeededValue::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
+            NeededValue::Bound { .. } => return,
+            NeededValue::Config(key) => {
                 let text = known.placed.inputs.get(key).map(|id| known.placed.texts.text(*id));
                 let value = text.and_then(|text| Json::from_bucket(text.as_bytes()).ok());
                 let Some(value) = value.or_else(|| self.miss(placeholder)) else { return };
                 StoredValue::Json(value)
             }
-            Want::Collection(collection) => {
+            NeededValue::Collection(collection) => {
                 let empty = KnownItems::default();
                 let items = known.collections.get(collection).unwrap_or(&empty);
-                if items.is_partial || !items.stand_ins.is_empty() {
+                if items.is_partial || !items.dummy_values.is_empty() {
                     self.has_unknown_items = true;
                     self.unknown.insert(name);
                 }
                 self.text.is_exact &= !items.is_partial;
-                self.text.stand_ins.extend(items.stand_ins.iter().cloned());
+                self.text.dummy_values.extend(items.dummy_values.iter().cloned());
                 StoredValue::Items(items.texts.clone())
             }
-            Want::Consumers(provision) => {
+            NeededValue::Consumers(provision) => {
                 let consumers = known.consumers.get(provision).cloned().unwrap_or_default();
                 // A provider's template also gets the credential of each consumer.
                 for credential in consumers.iter().filter_map(ConsumerRef::pair) {
-                    self.add_secret(Want::Vault(credential), provision);
+                    self.add_secret(NeededValue::Vault(credential), provision);
                 }
                 self.unknown.insert(name);
                 StoredValue::Consumers(consumers)
@@ -215,7 +213,7 @@ impl Attempt<'_> {
         self.found.insert(want.clone(), ValueState::Here(value));
     }
 
-    /// Returns the stand-in for a value that nobody has set, unless the template has a default.
+    /// Returns the dummy value for a value that nobody has set, unless the template has a default.
     fn miss(&mut self, Placeholder { kind, name, is_optional, .. }: &Placeholder) -> Option<Json> {
         if *is_optional {
             return None;
@@ -224,13 +222,13 @@ impl Attempt<'_> {
         Some(Json::string(&self.token(format!("{kind}:{name}"))))
     }
 
-    fn add_secret(&mut self, want: Want, name: &str) {
+    fn add_secret(&mut self, want: NeededValue, name: &str) {
         let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes());
         self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
     }
 
-    /// Adds a stand-in for one of the values that a provider serves.
-    fn add_bound(&mut self, want: &Want, key: &str, name: String) {
+    /// Adds a dummy value for one of the values that a provider serves.
+    fn add_bound(&mut self, want: &NeededValue, key: &str, name: String) {
         let mut served = match self.found.remove(want) {
             Some(ValueState::Here(StoredValue::Bound(served))) => served,
             _ => Served { known_as: None, user: None, values: BTreeMap::new() },
@@ -248,12 +246,12 @@ impl Attempt<'_> {
     }
 
     /// Makes the token for a value. It depends only on the name, so that it is the same before and after a
-    /// change. Filling also inserts numbers of its own to check the file's syntax, and octal digits can't be
-    /// mistaken for those.
+    /// change. Rendering also inserts numbers of its own to check the file's syntax, and octal digits can't
+    /// be mistaken for those.
     fn token(&mut self, name: String) -> String {
         // The upper 39 bits of the ID make 13 octal digits.
         let token = format!("{}{:013o}", self.prefix, TextId::of(&name).0 >> 25);
-        self.text.stand_ins.insert(format!("<{name}>"));
+        self.text.dummy_values.insert(format!("<{name}>"));
         self.unknown.insert(name.clone());
         self.tokens.insert(name, token.clone());
         token
@@ -292,19 +290,20 @@ impl Attempt<'_> {
         self.text
     }
 
-    /// Whether machines get this error with the real values too. It may be due to a stand-in if it names one,
-    /// or if the template computes with one instead of only printing it.
+    /// Whether machines get this error with the real values too. It may be due to a dummy value if it names
+    /// one, or if the template computes with one instead of only printing it.
     fn is_certain(&self, error: &CheckError, computed: &Computations) -> bool {
-        let may_blame_stand_in = match error {
+        let may_blame_dummy_value = match error {
             CheckError::Placeholder { kind, name, .. } | CheckError::Value { kind, name, .. } => {
-                // An error that names no placeholder is about a Jinja expression, which may use any stand-in.
+                // An error that names no placeholder is about a Jinja expression, which may use any dummy
+                // value.
                 let is_expression = Kind::from_name(kind).is_none();
                 self.unknown.contains(&format!("{kind}:{name}")) || is_expression && !self.unknown.is_empty()
             }
             _ => false,
         };
         let line = if let CheckError::Jinja { error, .. } = error { Some(error.line) } else { None };
-        !computed.depends_on(&self.unknown, line) && !self.has_unknown_items && !may_blame_stand_in
+        !computed.depends_on(&self.unknown, line) && !self.has_unknown_items && !may_blame_dummy_value
     }
 
     /// Replaces the tokens with their labels.

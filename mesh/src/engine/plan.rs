@@ -1,8 +1,8 @@
-//! The engine's copy of each module's declaration: which files it may write, and with which owner and mode.
+//! The engine's copy of each module's plan: which files it may write, and with which owner and mode.
 //!
-//! The client sends only the contents of files. The engine itself reads each module's assignment to this
-//! machine, so that a client can't make it write a path or run a command that the plan in it doesn't list. If
-//! a plan can't be read, the module's files are kept.
+//! The client sends only the contents of files. The engine itself reads each module's assignment to this machine,
+//! so that a client can't make it write a path or run a command that the plan doesn't list. If a plan can't be
+//! read, the module's files are kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -53,22 +53,22 @@ impl DeclaredFile {
 
 /// The part of a module's assignment that the engine needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Declaration {
+pub(super) struct EnginePlan {
     pub module: String,
     /// Digest of the assignment. Requests refer to it.
-    pub plan: Digest,
-    /// Revision in the assignment bucket; 0 if read from a folder.
+    pub digest: Digest,
+    /// Revision in the assignment bucket; 0 if read from a directory.
     pub revision: u64,
     /// `None` if the plan can't be read. The module's files are then kept, not removed.
     pub files: Option<Vec<DeclaredFile>>,
     /// The check command of its rollout policy; may be empty.
     pub check: Vec<String>,
     /// False if the module is assigned without a plan.
-    pub has_plan: bool,
+    pub exists: bool,
 }
 
-impl Declaration {
-    /// Reads a module's declaration from its assignment to this machine.
+impl EnginePlan {
+    /// Reads a module's plan from its assignment to this machine.
     ///
     /// # Errors
     /// If the value is not a valid assignment for this machine and module.
@@ -82,7 +82,7 @@ impl Declaration {
         let policy = assignment.plan().and_then(|plan| plan.contents.rollout.as_ref());
         let check = policy.map(|policy| policy.check.clone()).unwrap_or_default();
         let module = assignment.module;
-        let has_plan = assignment.planned != Planned::Nothing;
+        let exists = assignment.planned != Planned::Nothing;
 
         let files = match assignment.planned {
             Planned::Nothing => Ok(Vec::new()),
@@ -98,7 +98,7 @@ impl Declaration {
             tracing::warn!(module, error, "could not read the plan of a module; its files stay unchanged");
         }
 
-        Self { module, plan: Digest::of(value), revision, files: files.ok(), check, has_plan }
+        Self { module, digest: Digest::of(value), revision, files: files.ok(), check, exists }
     }
 
     /// The `on-change` actions of all files.
@@ -106,7 +106,7 @@ impl Declaration {
         self.files.iter().flatten().filter_map(|file| file.on_change.as_ref())
     }
 
-    /// Moves all files below a folder. If a path becomes invalid, the plan counts as unreadable.
+    /// Moves all files below a directory. If a path becomes invalid, the plan counts as unreadable.
     #[must_use]
     pub(super) fn below(self, prefix: &str) -> Self {
         let moved = |file: DeclaredFile| {
@@ -118,12 +118,12 @@ impl Declaration {
 
     /// Stands for a module that has no assignment.
     pub(super) fn unassigned(module: String) -> Self {
-        Self { files: Some(Vec::new()), has_plan: false, ..Self::unreadable(module) }
+        Self { files: Some(Vec::new()), exists: false, ..Self::unreadable(module) }
     }
 
     /// Stands for a module whose assignment was never valid, so that its files aren't removed.
     pub(super) fn unreadable(module: String) -> Self {
-        Self { module, plan: Digest::of(b""), revision: 0, files: None, check: Vec::new(), has_plan: true }
+        Self { module, digest: Digest::of(b""), revision: 0, files: None, check: Vec::new(), exists: true }
     }
 }
 
@@ -171,55 +171,55 @@ fn merge_mode(mode: &WriteMode) -> WriteMode {
     }
 }
 
-/// All declarations for a machine.
+/// All plans for a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Declarations {
-    modules: BTreeMap<String, Arc<Declaration>>,
+pub(super) struct EnginePlans {
+    modules: BTreeMap<String, Arc<EnginePlan>>,
     /// For each path, the modules that declare it and the file's index in their `files`. Built once, because
     /// every written file looks it up.
-    claims: HashMap<FilePath, Vec<(Arc<Declaration>, usize)>>,
+    claims: HashMap<FilePath, Vec<(Arc<EnginePlan>, usize)>>,
     /// The serial number and the cause of each module's last change, also for modules that were removed.
     pub(super) arrivals: BTreeMap<String, Arrival>,
-    /// The folder in front of all paths; usually empty.
+    /// The directory in front of all paths; usually empty.
     pub(super) prefix: String,
     /// A saved copy that may be out of date: requests are served, but no module is removed.
     pub is_old: bool,
 }
 
-impl Declarations {
-    pub(super) fn new(modules: BTreeMap<String, Arc<Declaration>>) -> Self {
+impl EnginePlans {
+    pub(super) fn new(modules: BTreeMap<String, Arc<EnginePlan>>) -> Self {
         let mut claims = HashMap::<_, Vec<_>>::new();
-        for declaration in modules.values() {
-            for (index, file) in declaration.files.iter().flatten().enumerate() {
-                claims.entry(file.path.clone()).or_default().push((Arc::clone(declaration), index));
+        for plan in modules.values() {
+            for (index, file) in plan.files.iter().flatten().enumerate() {
+                claims.entry(file.path.clone()).or_default().push((Arc::clone(plan), index));
             }
         }
         Self { modules, claims, ..Self::default() }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Declaration>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<EnginePlan>> {
         self.modules.values()
     }
 
-    pub(super) fn get(&self, module: &str) -> Option<&Arc<Declaration>> {
+    pub(super) fn get(&self, module: &str) -> Option<&Arc<EnginePlan>> {
         self.modules.get(module)
     }
 
-    /// The modules that declare a path, sorted by name, each with its declaration of the file.
+    /// The modules that declare a path, sorted by name, each with its entry for the file.
     pub(crate) fn claimants<'a>(
         &'a self,
         path: &FilePath,
-    ) -> impl Iterator<Item = (&'a Declaration, &'a DeclaredFile)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a EnginePlan, &'a DeclaredFile)> + use<'a> {
         let claims = self.claims.get(path).into_iter().flatten();
         claims.filter_map(|(module, index)| Some((&**module, module.files.as_ref()?.get(*index)?)))
     }
 
-    /// Finds the declaration that a request refers to.
+    /// Finds the plan that a request refers to.
     ///
     /// # Errors
     /// [`RequestCode::Stale`] if the engine has a newer one. With other codes, the right one may still
     /// arrive, because client and engine receive assignments independently.
-    pub(super) fn find(&self, request: &Write) -> Result<&Arc<Declaration>, Failure<RequestCode>> {
+    pub(super) fn find(&self, request: &Write) -> Result<&Arc<EnginePlan>, Failure<RequestCode>> {
         let Some(known) = self.get(&request.module) else {
             let reason = "the module is not assigned to this machine";
             return Err(Failure::new(RequestCode::UnknownModule, reason));
@@ -227,9 +227,9 @@ impl Declarations {
 
         // Without a revision, only the digest can be compared.
         match known.revision {
-            0 if known.plan == request.plan => Ok(known),
+            0 if known.digest == request.plan => Ok(known),
             0 => Err(Failure::new(RequestCode::Behind, "has a different plan for the module")),
-            revision if revision == request.revision && known.plan == request.plan => Ok(known),
+            revision if revision == request.revision && known.digest == request.plan => Ok(known),
             revision => {
                 let is_behind = revision < request.revision;
                 let code = if is_behind { RequestCode::Behind } else { RequestCode::Stale };
@@ -269,9 +269,9 @@ impl DeclaredAttributes {
 
     /// Returns the attributes that the file gets.
     ///
-    /// Each value comes from the first of these that has it: the declaration, the existing file, what was
-    /// `recorded` at the last write, the defaults for a new file of the user and group in `own`. The set-ID
-    /// bits are cleared if the owner or group changes, because they were meant for the previous one.
+    /// Each value comes from the first of these that has it: the plan, the existing file, what was `recorded`
+    /// at the last write, the defaults for a new file of the user and group in `own`. The set-ID bits are
+    /// cleared if the owner or group changes, because they were meant for the previous one.
     pub(crate) fn resolve(
         self,
         existing: Option<FileAttributes>,

@@ -1,7 +1,7 @@
-//! Logins to a mesh's own broker: reads their claims, and connects with them.
+//! Authenticates to a mesh's own broker: reads the claims of JWTs, and connects with them.
 //!
-//! The JWTs of machines are signed with a scoped key, for which the broker has fixed permissions, so the key
-//! that signs a login decides its role.
+//! The JWTs of machines are signed with a scoped key, for which the broker has fixed permissions, so the key that
+//! signs a JWT decides its role.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;
@@ -11,13 +11,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{BrokerCa, BrokerError, Bus, Credentials};
+use super::{BrokerCa, BrokerConnection, BrokerError, Credentials};
 use crate::signer::SigningNkey;
 
 named_enum! {
-/// The role of a machine's login. Each has its own scoped signing key.
+/// The role of a machine's JWT. Each has its own scoped signing key.
     pub(crate) enum MachineRole {
-        /// The program that collects values and fills templates.
+        /// The program that collects values and renders templates.
         Client = "client",
         /// The client of a machine with a module that serves other modules. To find those, it may read the
         /// assignments of all machines.
@@ -29,8 +29,8 @@ named_enum! {
 
 /// What a machine needs to know about its JWT.
 #[derive(Default, Deserialize)]
-pub(crate) struct LoginClaims {
-    /// The public key that the login is for.
+pub(crate) struct UserClaims {
+    /// The public key that the JWT is for.
     pub(crate) sub: String,
     /// When it was issued, in Unix seconds.
     pub(crate) iat: i64,
@@ -39,13 +39,13 @@ pub(crate) struct LoginClaims {
     nats: Value,
 }
 
-impl LoginClaims {
+impl UserClaims {
     /// Reads a JWT without verifying it. An invalid one looks like an expired one.
     pub(crate) fn read(jwt: &str) -> Self {
         unverified_claims(jwt)
     }
 
-    /// Whether this login has the role `Provider`. The role is the first tag of the JWT.
+    /// Whether this JWT has the role `Provider`. The role is the first tag of the JWT.
     pub(crate) fn has_provider(&self) -> bool {
         let role = self.nats.pointer("/tags/0").and_then(Value::as_str).and_then(MachineRole::from_name);
         role == Some(MachineRole::Provider)
@@ -62,27 +62,27 @@ pub(crate) async fn connect(
     servers: &str,
     account: Account,
     credentials: Credentials,
-) -> Result<Bus, BrokerError> {
-    let connected = Bus::connect_as(servers, account.clone(), credentials, false).await;
+) -> Result<BrokerConnection, BrokerError> {
+    let connected = BrokerConnection::connect_as(servers, account.clone(), credentials, false).await;
     recent_enough(connected.map_err(|source| BrokerError::connect(servers, &account, source))?)
 }
 
 /// Refuses a broker that is too old. One that is not connected yet is not checked.
-pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, BrokerError> {
-    match bus.too_old() {
+pub(crate) fn recent_enough(connection: BrokerConnection) -> Result<BrokerConnection, BrokerError> {
+    match connection.too_old() {
         Some(why) => Err(BrokerError::TooOld(why)),
-        None => Ok(bus),
+        None => Ok(connection),
     }
 }
 
-/// Connects with the login that all machines share, which may only ask for a machine's own logins. It is a
-/// bearer token, so any key will do.
+/// Connects with the JWT that all machines share, which may only ask for a machine's own JWTs. It is a bearer
+/// token, so any key will do.
 pub(crate) async fn connect_to_join(
     servers: &str,
-    login: &str,
+    jwt: &str,
     ca: Option<&BrokerCa>,
-) -> Result<Bus, BrokerError> {
-    let credentials = Credentials::new(&SigningNkey::generate(), login.to_owned()).trusting(ca);
+) -> Result<BrokerConnection, BrokerError> {
+    let credentials = Credentials::new(&SigningNkey::generate(), jwt.to_owned()).trusting(ca);
     connect(servers, Account::Join, credentials).await
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn connect_to_join(
 #[derive(Debug, Clone)]
 pub struct Connections {
     /// Reaches machines, their buckets and the vault.
-    pub mesh: Bus,
-    /// Reaches groups, members and rollouts. Machines have no login in this account.
-    pub state: Bus,
+    pub mesh: BrokerConnection,
+    /// Reaches groups, members and rollouts. Machines have no user in this account.
+    pub state: BrokerConnection,
 }

@@ -1,5 +1,5 @@
-//! A mesh as a folder, for git: `mesh.yaml` with groups, assignments, values and the names of secrets, and a
-//! folder for each module.
+//! The configuration directory, which is kept in git: `mesh.yaml` with groups, assignments, values and the names of
+//! secrets, and a directory for each module.
 
 mod applied;
 mod diff;
@@ -12,7 +12,7 @@ mod review;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-pub(crate) use applied::AppliedFolders;
+pub(crate) use applied::AppliedDirectories;
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;
@@ -24,17 +24,17 @@ use crate::control::state::DeclaredState;
 
 const FILE: &str = "mesh.yaml";
 const MODULES: &str = "modules";
-/// In a module's folder. The archive is for templates that must keep their digest.
+/// In a module's directory. The archive is for templates that must keep their digest.
 const TEMPLATES: &str = "templates";
 const ARCHIVE: &str = "templates.tar";
 
 /// What `mesh.yaml` says.
 #[derive(Debug, Default)]
-pub(crate) struct SiteFolder {
+pub(crate) struct ConfigDir {
     dir: PathBuf,
     /// Without the assignments.
     declared: DeclaredState,
-    assignments: Vec<FolderAssignment>,
+    assignments: Vec<DirectoryAssignment>,
     /// The values with their merge keys as version 0.2.0 resolved them.
     earlier_merges: DeclaredState,
     /// Warnings by module, about numbers that Ansible's rules print in another spelling.
@@ -43,18 +43,18 @@ pub(crate) struct SiteFolder {
     pub secrets: BTreeMap<String, usize>,
 }
 
-impl SiteFolder {
+impl ConfigDir {
     pub(crate) fn is_at(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 }
 
 #[derive(Debug)]
-struct FolderAssignment {
+struct DirectoryAssignment {
     /// A machine, or a group with its `@`.
     target: String,
     module: String,
-    /// The folder in `modules`; `None` for a module that has no files to fill.
+    /// The directory in `modules`; `None` for a module that has no files to render.
     from: Option<String>,
     /// Values that are part of the assignment, such as ports and directories.
     placement: Placement,

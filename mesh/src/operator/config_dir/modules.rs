@@ -1,10 +1,9 @@
-//! Turns the modules of a folder into checked assignments.
+//! Turns the modules of a directory into checked assignments.
 //!
-//! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`.
-//! This file packs the templates into an archive, and builds the plan that tells machines which files to fill
-//! from it.
+//! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`. This
+//! file packs the templates into an archive, and builds the plan that tells machines which files to render from it.
 //!
-//! A fault refuses the folder; a warning doesn't.
+//! A fault refuses the directory; a warning doesn't.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,28 +19,28 @@ use quartermaster_mesh_render::offline::{MODULE, read_document, read_file, read_
 
 use super::applied::UnchangedMistake;
 use super::migrate::keep_stored_texts;
-use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
-use crate::broker::Bus;
+use super::{ARCHIVE, ConfigDir, DirectoryAssignment, MODULES, TEMPLATES};
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ALL, ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::operator::preview::Archives;
 use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
 
-/// What a folder declares.
+/// What a directory declares.
 #[derive(Debug, Default)]
 pub(crate) struct Desired {
     pub declared: DeclaredState,
     /// The archives that its plans need in the object store, by name.
     pub archives: BTreeMap<String, Vec<u8>>,
     pub warnings: BTreeSet<String>,
-    /// Whether these refuse the folder depends on what was applied before.
+    /// Whether these refuse the directory depends on what was applied before.
     pub(super) unchanged_mistakes: BTreeSet<UnchangedMistake>,
     templates: BTreeMap<Digest, Templates>,
 }
 
 impl Desired {
-    /// The declaration after `apply`. Without `prune`, what the folder doesn't mention stays.
+    /// The declaration after `apply`. Without `prune`, what the directory doesn't mention stays.
     pub(crate) fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
         if prune {
             return self.declared.clone();
@@ -54,8 +53,8 @@ impl Desired {
         current
     }
 
-    pub(crate) const fn archives<'a>(&'a self, bus: Option<&'a Bus>) -> Archives<'a> {
-        Archives { bus, known: &self.templates }
+    pub(crate) const fn archives<'a>(&'a self, connection: Option<&'a BrokerConnection>) -> Archives<'a> {
+        Archives { connection, known: &self.templates }
     }
 
     pub(crate) fn modules(&self) -> BTreeSet<String> {
@@ -75,7 +74,7 @@ impl Desired {
     }
 }
 
-/// A module's folder.
+/// A module's directory.
 struct Source {
     file: ModuleFile,
     digest: Digest,
@@ -129,12 +128,12 @@ impl Source {
     }
 }
 
-impl SiteFolder {
+impl ConfigDir {
     /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
     /// would count as a change of the plan. Its files keep their Jinja rules, and new ones get the `default`.
     pub(crate) async fn desired(
         &self,
-        bus: Option<&Bus>,
+        connection: Option<&BrokerConnection>,
         current: &DeclaredState,
         default: JinjaRules,
     ) -> Result<Desired, MeshError> {
@@ -144,7 +143,7 @@ impl SiteFolder {
         let assigned: BTreeSet<_> = self.assignments.iter().filter_map(|one| one.from.as_ref()).collect();
         let mut sources = BTreeMap::new();
         for from in assigned {
-            match self.source(bus, from, &mut desired).await {
+            match self.source(connection, from, &mut desired).await {
                 Ok(source) => {
                     sources.insert(from, source);
                 }
@@ -158,11 +157,11 @@ impl SiteFolder {
 
         let references = references_in_use(current);
         let mut checked = BTreeSet::new();
-        let mut catalogue = BTreeMap::new();
+        let mut catalog = BTreeMap::new();
         let mut stored_plans = BTreeMap::new();
-        for FolderAssignment { target, module, from, placement, placement_fault } in &self.assignments {
-            // `from` names the module's folder. A module without files has none, and gets no plan. An
-            // unreadable folder is already among the faults.
+        for DirectoryAssignment { target, module, from, placement, placement_fault } in &self.assignments {
+            // `from` names the module's directory. A module without files has none, and gets no plan. An
+            // unreadable directory is already among the faults.
             let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
                 desired.assign(module, target, None, &Validators::default())?;
                 continue;
@@ -197,7 +196,7 @@ impl SiteFolder {
                 };
                 let found = plan_faults(target, module, &plan, templates).into_iter().map(describe);
                 // Machines may fail with these templates already, which must not block other changes. A later
-                // check, the preview, fills each machine's files and refuses only new failures.
+                // check, the preview, renders each machine's files and refuses only new failures.
                 if is_live(current, module, &plan) {
                     desired.warnings.extend(found);
                 } else {
@@ -208,7 +207,7 @@ impl SiteFolder {
             desired.warnings.extend(stored.switches(&file, target, &machines).into_iter().map(placed));
             desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(placed));
 
-            catalogue.insert(module.clone(), source.file.clone());
+            catalog.insert(module.clone(), source.file.clone());
             desired.assign(module, target, Some(plan), &source.file.validators)?;
         }
 
@@ -216,25 +215,26 @@ impl SiteFolder {
             return Err(MeshError::Refused(faults.into_iter().collect()));
         }
 
-        // A module may need a service that no module of the folder provides. That is only a warning, because
-        // the folder needn't have all modules of the mesh.
-        let provisions = provision_faults(&catalogue.into_iter().collect::<Vec<_>>());
+        // A module may need a service that no module of the directory provides. That is only a warning,
+        // because the directory needn't have all modules of the mesh.
+        let provisions = provision_faults(&catalog.into_iter().collect::<Vec<_>>());
         desired.warnings.extend(provisions.into_iter().map(|(module, what)| format!("{module}: {what}")));
 
-        let unassigned = self.folders().into_iter().filter(|name| !sources.contains_key(name));
+        let unassigned = self.directories().into_iter().filter(|name| !sources.contains_key(name));
         desired
             .warnings
             .extend(unassigned.map(|name| format!("{MODULES}/{name} is not assigned to any machine")));
 
         let after = desired.applied_to(current.clone(), false);
-        let unused = unused_values(bus, &after, desired.declared.values.keys(), &desired.templates).await;
+        let unused =
+            unused_values(connection, &after, desired.declared.values.keys(), &desired.templates).await;
         desired.warnings.extend(unused);
 
         self.adapt_values(&mut desired, current, &after);
         Ok(desired)
     }
 
-    /// The machines that a target stands for. `@all` can have some that the folder doesn't mention.
+    /// The machines that a target stands for. `@all` can have some that the directory doesn't mention.
     fn machines_of(&self, target: &str, current: &DeclaredState) -> BTreeSet<String> {
         if target == ALL { current.machines(ALL) } else { self.declared.machines(target) }
     }
@@ -258,8 +258,8 @@ impl SiteFolder {
         keep_stored_texts(&mut desired.declared, current, &self.earlier_merges, &typed);
     }
 
-    /// The names of the modules' folders.
-    fn folders(&self) -> Vec<String> {
+    /// The names of the modules' directories.
+    fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.join(MODULES)).into_iter().flatten().flatten();
         entries
             .filter(|entry| entry.path().join(MODULE).exists())
@@ -267,10 +267,10 @@ impl SiteFolder {
             .collect()
     }
 
-    /// Reads a module's folder, and adds its templates to `desired`. A refusal names its place.
+    /// Reads a module's directory, and adds its templates to `desired`. A refusal names its place.
     async fn source(
         &self,
-        bus: Option<&Bus>,
+        connection: Option<&BrokerConnection>,
         name: &str,
         desired: &mut Desired,
     ) -> Result<Source, MeshError> {
@@ -278,7 +278,7 @@ impl SiteFolder {
         if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
             return Err(MeshError::refused(format!(
                 "{MODULES}/{name}: there is no {MODULE}{}",
-                hint(near(name, self.folders().iter().map(String::as_str)))
+                hint(near(name, self.directories().iter().map(String::as_str)))
             )));
         }
 
@@ -295,7 +295,7 @@ impl SiteFolder {
                 (read_file(&dir.join(ARCHIVE))?, reference.clone(), true)
             }
             // Without a broker, these templates can't be fetched. The preview says that they weren't checked.
-            Some(reference @ Reference::NatsObject { .. }) if bus.is_none() => {
+            Some(reference @ Reference::NatsObject { .. }) if connection.is_none() => {
                 let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
                 let mistakes = module_mistakes(&file.source, None);
                 return Ok(Source {
@@ -307,12 +307,12 @@ impl SiteFolder {
                 });
             }
             Some(reference) => {
-                let fetched = Fetcher::new(bus.cloned()).fetch(reference).await;
+                let fetched = Fetcher::new(connection.cloned()).fetch(reference).await;
                 let bytes = fetched
                     .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
                 (bytes, Some(reference.clone()), false)
             }
-            // A missing folder counts as an empty one, because git keeps no empty folders.
+            // A missing directory counts as an empty one, because git keeps no empty directories.
             None => (bundle(&Templates::new())?, None, true),
         };
 
