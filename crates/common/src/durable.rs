@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
 const PRIVATE_FILE: u32 = 0o600;
-const PRIVATE_FOLDER: u32 = 0o700;
+const PRIVATE_DIRECTORY: u32 = 0o700;
 
 /// Who may use a file or folder. The owners are only set if this user may do that.
 #[derive(Debug, Clone, Copy)]
@@ -111,9 +111,9 @@ pub fn remove(path: &Path) -> io::Result<()> {
 
 /// Creates a folder and those above it, for their owner only. Those that exist stay as they are, also if
 /// another process creates them at the same time.
-pub fn create_private_folder(folder: &Path) -> io::Result<()> {
-    let missing = missing_folders(folder);
-    DirBuilder::new().recursive(true).mode(PRIVATE_FOLDER).create(folder)?;
+pub fn create_private_folder(directory: &Path) -> io::Result<()> {
+    let missing = missing_directories(directory);
+    DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(directory)?;
 
     missing.into_iter().try_for_each(sync_parent)
 }
@@ -121,13 +121,13 @@ pub fn create_private_folder(folder: &Path) -> io::Result<()> {
 /// Creates the missing folders above `path`. Each is added to `created`, outermost first, so that the caller
 /// can remove them after an error.
 pub fn create_parents(path: &Path, access: FileAccess, created: &mut Vec<PathBuf>) -> io::Result<()> {
-    for folder in missing_folders(parent(path)).into_iter().rev() {
-        DirBuilder::new().mode(PRIVATE_FOLDER).create(folder)?;
-        created.push(folder.to_owned());
+    for directory in missing_directories(parent(path)).into_iter().rev() {
+        DirBuilder::new().mode(PRIVATE_DIRECTORY).create(directory)?;
+        created.push(directory.to_owned());
 
-        drop(chown(folder, access.user, access.group));
-        fs::set_permissions(folder, Permissions::from_mode(access.mode))?;
-        sync_parent(folder)?;
+        drop(chown(directory, access.user, access.group));
+        fs::set_permissions(directory, Permissions::from_mode(access.mode))?;
+        sync_parent(directory)?;
     }
     Ok(())
 }
@@ -137,7 +137,7 @@ pub fn create_parents(path: &Path, access: FileAccess, created: &mut Vec<PathBuf
 /// A folder that can't be synced at all is not an error: this user may be allowed to write to it but not to
 /// open it, and some file systems don't sync folders.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    match File::open(parent(path)).and_then(|folder| folder.sync_all()) {
+    match File::open(parent(path)).and_then(|directory| directory.sync_all()) {
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => Ok(()),
         result => result,
     }
@@ -145,12 +145,12 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// The folder of `path`. For a bare name, `Path::parent` is empty, which can't be opened.
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// `folder` and those above it as far as they don't exist, innermost first.
-fn missing_folders(folder: &Path) -> Vec<&Path> {
-    folder.ancestors().take_while(|above| !above.as_os_str().is_empty() && !above.exists()).collect()
+/// `directory` and those above it as far as they don't exist, innermost first.
+fn missing_directories(directory: &Path) -> Vec<&Path> {
+    directory.ancestors().take_while(|above| !above.as_os_str().is_empty() && !above.exists()).collect()
 }
 
 #[cfg(test)]
@@ -172,15 +172,15 @@ mod tests {
         fs::read_to_string(path).unwrap()
     }
 
-    fn entries(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
+    fn entries(directory: &Path) -> usize {
+        fs::read_dir(directory).unwrap().count()
     }
 
     #[test]
     fn replacement_is_a_new_private_file() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
-        replace_with_mode(&path, b"old", 0o666, folder.path()).unwrap();
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
+        replace_with_mode(&path, b"old", 0o666, directory.path()).unwrap();
         assert_eq!(mode(&path), 0o666);
         let reader = File::open(&path).unwrap();
 
@@ -189,49 +189,49 @@ mod tests {
         assert_eq!(io::read_to_string(reader).unwrap(), "old");
         assert_eq!(text(&path), "new");
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(entries(folder.path()), 1);
+        assert_eq!(entries(directory.path()), 1);
     }
 
     #[test]
     fn failed_replacement_leaves_nothing() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
         fs::create_dir(&path).unwrap();
 
         assert_eq!(replace(&path, b"new").unwrap_err().kind(), ErrorKind::IsADirectory);
-        assert_eq!(entries(folder.path()), 1);
+        assert_eq!(entries(directory.path()), 1);
     }
 
     #[test]
     fn links_are_not_followed() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
         symlink("target", &path).unwrap();
 
         assert_eq!(create(&path, b"new", SHARED).unwrap_err().kind(), ErrorKind::AlreadyExists);
         replace(&path, b"new").unwrap();
 
         assert!(!path.is_symlink());
-        assert_eq!(entries(folder.path()), 1);
+        assert_eq!(entries(directory.path()), 1);
     }
 
     #[test]
     fn sole_writer_removes_leftovers() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
-        fs::write(folder.path().join(".key.new"), "incomplete").unwrap();
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
+        fs::write(directory.path().join(".key.new"), "incomplete").unwrap();
 
         replace_as_sole_writer(&path, b"new", SHARED).unwrap();
 
         assert_eq!(text(&path), "new");
         assert_eq!(mode(&path), SHARED.mode);
-        assert_eq!(entries(folder.path()), 1);
+        assert_eq!(entries(directory.path()), 1);
     }
 
     #[test]
     fn create_never_overwrites() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
         create(&path, b"old", SHARED).unwrap();
 
         assert_eq!(create(&path, b"new", SHARED).unwrap_err().kind(), ErrorKind::AlreadyExists);
@@ -240,8 +240,8 @@ mod tests {
 
     #[test]
     fn opened_file_keeps_content_and_mode() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("log");
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("log");
 
         open_or_create(&path, 0o600).unwrap().write_all(b"one ").unwrap();
         open_or_create(&path, 0o644).unwrap().write_all(b"two").unwrap();
@@ -252,9 +252,9 @@ mod tests {
 
     #[test]
     fn copy_outlives_its_original() {
-        let folder = tempdir().unwrap();
-        let path = folder.path().join("key");
-        let backup = folder.path().join("backup");
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("key");
+        let backup = directory.path().join("backup");
         create(&path, b"old", SHARED).unwrap();
 
         copy(&path, &backup).unwrap();
@@ -267,8 +267,8 @@ mod tests {
 
     #[test]
     fn only_new_folders_get_the_mode() {
-        let folder = tempdir().unwrap();
-        let inside = |name: &str| folder.path().join(name);
+        let directory = tempdir().unwrap();
+        let inside = |name: &str| directory.path().join(name);
         let mut created = Vec::new();
 
         create_parents(&inside("a/b/key"), SHARED, &mut created).unwrap();
@@ -286,6 +286,6 @@ mod tests {
         sync_parent(Path::new("key")).unwrap();
 
         assert_eq!(sync_parent(Path::new("missing/key")).unwrap_err().kind(), ErrorKind::NotFound);
-        assert_eq!(missing_folders(Path::new("missing")), [Path::new("missing")]);
+        assert_eq!(missing_directories(Path::new("missing")), [Path::new("missing")]);
     }
 }

@@ -32,7 +32,7 @@ pub enum TokenLife {
 /// What a token finds when it looks itself up. All times are in seconds, and 0 if they don't apply.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(crate) struct OwnToken {
+pub(crate) struct TokenProperties {
     pub ttl: u64,
     pub renewable: bool,
     pub period: u64,
@@ -46,7 +46,7 @@ pub(crate) struct OwnToken {
 pub(crate) struct TokenLease {
     pub token: Arc<Zeroizing<String>>,
     /// As of the login. `None` if the token may not look itself up.
-    pub facts: Option<OwnToken>,
+    pub properties: Option<TokenProperties>,
     /// When the server last said how long it lasts.
     pub since: Instant,
     /// Counted from `since`. Zero if it doesn't expire, or if that is unknown.
@@ -62,18 +62,18 @@ pub(crate) enum LastRenewal {
 }
 
 impl TokenLease {
-    pub(crate) fn new(token: Zeroizing<String>, facts: Option<OwnToken>) -> Self {
+    pub(crate) fn new(token: Zeroizing<String>, properties: Option<TokenProperties>) -> Self {
         Self {
             token: Arc::new(token),
-            facts,
+            properties,
             since: Instant::now(),
-            ttl: Duration::from_secs(facts.map_or(0, |facts| facts.ttl)),
+            ttl: Duration::from_secs(properties.map_or(0, |properties| properties.ttl)),
             renewal: LastRenewal::NotTried,
         }
     }
 
     pub(crate) fn may_be_renewable(&self) -> bool {
-        self.facts.is_none_or(|facts| facts.renewable)
+        self.properties.is_none_or(|properties| properties.renewable)
     }
 
     pub(crate) fn left(&self) -> Duration {
@@ -100,20 +100,20 @@ impl TokenLease {
     /// certain. `now` is in Unix seconds.
     pub(crate) fn life(&self, now: i64) -> TokenLife {
         let is_renewed = self.renewal == LastRenewal::Granted;
-        let Some(facts) = self.facts else {
+        let Some(properties) = self.properties else {
             return if is_renewed { TokenLife::Renewed } else { TokenLife::Unknown };
         };
 
         // Close to its maximum, a renewal grants less time than the token had at first.
-        let has_reached_maximum = facts.period == 0 && self.ttl.as_secs() < facts.creation_ttl;
-        if self.ttl.is_zero() && facts.creation_ttl == 0 {
+        let has_reached_maximum = properties.period == 0 && self.ttl.as_secs() < properties.creation_ttl;
+        if self.ttl.is_zero() && properties.creation_ttl == 0 {
             TokenLife::Endless
         } else if !is_renewed || has_reached_maximum {
             TokenLife::EndsIn(self.left())
-        } else if facts.explicit_max_ttl > 0 {
-            let age = u64::try_from(now.saturating_sub(facts.creation_time)).unwrap_or(0);
-            TokenLife::EndsIn(Duration::from_secs(facts.explicit_max_ttl.saturating_sub(age)))
-        } else if facts.period > 0 {
+        } else if properties.explicit_max_ttl > 0 {
+            let age = u64::try_from(now.saturating_sub(properties.creation_time)).unwrap_or(0);
+            TokenLife::EndsIn(Duration::from_secs(properties.explicit_max_ttl.saturating_sub(age)))
+        } else if properties.period > 0 {
             TokenLife::Periodic(self.ttl)
         } else {
             TokenLife::Renewed

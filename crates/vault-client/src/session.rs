@@ -1,7 +1,7 @@
 //! [`VaultClient`], which authenticates to Vault or OpenBao and keeps its token valid.
 //!
 //! The token comes from a file, or from an `AppRole` login with a role ID and a secret ID. The token's lease has
-//! its remaining lifetime, and the `facts` that the server has reported about it. These are missing if the server
+//! its remaining lifetime, and the `properties` that the server has reported about it. These are missing if the server
 //! doesn't allow the token to look itself up.
 //!
 //! `keep_alive` renews a renewable token after a third of its lifetime at the latest. After two thirds, a request
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use url::Url;
 use zeroize::Zeroizing;
 
-use crate::lease::{LastRenewal, OwnToken, TokenLease, TokenLife};
+use crate::lease::{LastRenewal, TokenLease, TokenLife, TokenProperties};
 use crate::{
     HttpClient, HttpLimits, HttpResponse, IsPrivate, Method, RequestError, SetupError, is_confidential,
     read_credential,
@@ -220,7 +220,7 @@ impl VaultClient {
         // The file may be half written, so a token that the server knows only gives way to another such
         // token.
         let new = self.login().await.ok()?;
-        (new.facts.is_some() || held.facts.is_none()).then_some(new)
+        (new.properties.is_some() || held.properties.is_none()).then_some(new)
     }
 
     /// Returns the session's token. Renews it or logs in again if necessary.
@@ -243,7 +243,7 @@ impl VaultClient {
 
             // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
             let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });
-            let first_ttl = held.facts.map_or(0, |facts| facts.ttl);
+            let first_ttl = held.properties.map_or(0, |properties| properties.ttl);
             if let Ok(TokenLease { since, ttl, .. }) = issued_token(&response)
                 && (!is_role || ttl.as_secs() > first_ttl / 2)
             {
@@ -271,11 +271,11 @@ impl VaultClient {
             VaultAuth::Token { file } => {
                 let token = read(file)?;
                 let url = self.api_url(&["auth", "token", "lookup-self"]);
-                let facts = match self.request(Method::Get, &url, Some(&token), None).await? {
+                let properties = match self.request(Method::Get, &url, Some(&token), None).await? {
                     (403, _) if !self.access.needs_lookup => None,
                     (status, body) => Some(own_token(status, &body)?),
                 };
-                Ok(TokenLease::new(token, facts))
+                Ok(TokenLease::new(token, properties))
             }
             VaultAuth::AppRole { mount, role, secret } => {
                 let secret = read(secret)?;
@@ -334,18 +334,21 @@ fn issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestErro
     }
     match serde_json::from_slice(body) {
         Ok(LoginReply { auth }) if *status == 200 => {
-            let facts =
-                OwnToken { ttl: auth.lease_duration, renewable: auth.renewable, ..OwnToken::default() };
-            Ok(TokenLease::new(Zeroizing::new(auth.client_token), Some(facts)))
+            let properties = TokenProperties {
+                ttl: auth.lease_duration,
+                renewable: auth.renewable,
+                ..TokenProperties::default()
+            };
+            Ok(TokenLease::new(Zeroizing::new(auth.client_token), Some(properties)))
         }
         _ => Err(RequestError(format!("the Vault login failed with status {status}"))),
     }
 }
 
-fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, RequestError> {
+fn own_token(status: u16, body: &[u8]) -> Result<TokenProperties, RequestError> {
     #[derive(Deserialize)]
     struct LookupReply {
-        data: OwnToken,
+        data: TokenProperties,
     }
     Err(RequestError(match (status, serde_json::from_slice(body)) {
         (200, Ok(LookupReply { data })) => return Ok(data),
@@ -370,6 +373,6 @@ mod tests {
         let error = own_token(403, br#"{"errors":["permission denied"]}"#).unwrap_err();
         assert!(error.0.ends_with("does not allow auth/token/lookup-self"), "{error}");
         let found = own_token(200, br#"{"data":{"ttl":60,"renewable":true}}"#);
-        assert_eq!(found, Ok(OwnToken { ttl: 60, renewable: true, ..OwnToken::default() }));
+        assert_eq!(found, Ok(TokenProperties { ttl: 60, renewable: true, ..TokenProperties::default() }));
     }
 }

@@ -8,7 +8,7 @@ use tokio::process::Command;
 use crate::stage::StageError;
 
 /// The command of these words with the placeholders replaced.
-pub(super) fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
+pub(super) fn command_with_values(words: &[String], values: &[(&str, &str)]) -> Command {
     let mut words = words.iter().map(|word| {
         values.iter().fold(word.clone(), |word, (placeholder, value)| word.replace(placeholder, value))
     });
@@ -60,7 +60,8 @@ mod tests {
     fn a_command_is_given_the_files() {
         let words = ["/opt/the peer", "--config", "{config}", "--choria-config={choria_config}"];
         let words = words.map(str::to_owned);
-        let command = filled(&words, &[("{config}", "/net/a b.yaml"), ("{choria_config}", "/net/c.cfg")]);
+        let command =
+            command_with_values(&words, &[("{config}", "/net/a b.yaml"), ("{choria_config}", "/net/c.cfg")]);
         let arguments: Vec<_> =
             command.as_std().get_args().map(|word| word.to_string_lossy().into_owned()).collect();
         assert_eq!(command.as_std().get_program(), "/opt/the peer");

@@ -166,7 +166,7 @@ impl BenchRun<'_> {
 
     /// With `--proven`: provisions servers until staging has raised its limit, so that the measurement
     /// doesn't include its slow start. They keep running, or staging would count them as failures.
-    pub(super) async fn prove(
+    pub(super) async fn raise_canary_limit(
         &self,
         network: &NetworkFiles,
         probe: &mut Probe,

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::deliveries::{Delivered, count_deliveries};
 use super::figures::{Consumption, RunFigures};
-use super::files::{filled, set_key, write_script};
+use super::files::{command_with_values, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
-use super::progress::{FleetOutput, dead_end, logged_progress};
+use super::progress::{FleetOutput, logged_progress, why_never_in_service};
 use super::{BenchSetting, StagingMode};
 use crate::emulate::{NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare};
 use crate::stage::{
@@ -86,13 +86,13 @@ impl Children {
 
     /// Fails, with the end of the provisioner's log, if a fleet will never be in service.
     fn check_progress(&self, fleet: &ProgressLine, failures: u64) -> Result<(), StageError> {
-        let Some(how) = dead_end(fleet, failures) else { return Ok(()) };
+        let Some(how) = why_never_in_service(fleet, failures) else { return Ok(()) };
         let log = self.provisioner.as_ref().map(|provisioner| provisioner.tail(5));
         Err(StageError::Ended { how, log: log.unwrap_or_default() })
     }
 
     /// The processor time of all instances and their helpers so far.
-    pub(super) fn processor_time(&self) -> Duration {
+    pub(super) fn cpu_time(&self) -> Duration {
         let [instances, _] = self.usage();
         instances.cpu + instances.children_cpu
     }
@@ -152,7 +152,7 @@ impl BenchRun<'_> {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
             self.warm_up(network, &mut probe, children).await?;
-            self.prove(network, &mut probe, children).await?;
+            self.raise_canary_limit(network, &mut probe, children).await?;
             probe.ask().await;
             // The provisioner counts a server a moment after the fleet does.
             let end = Instant::now() + CONFIRM_LIMIT;
@@ -250,8 +250,11 @@ impl BenchRun<'_> {
             // This adds the provisioner's second login, with which it pings running servers.
             StagingMode::Fleet if self.other.is_none() => {
                 std::fs::read_to_string(network.dir.join("fleet.yaml"))
-                    .and_then(|login| {
-                        std::fs::write(&network.config, std::fs::read_to_string(&network.config)? + &login)
+                    .and_then(|fleet_section| {
+                        std::fs::write(
+                            &network.config,
+                            std::fs::read_to_string(&network.config)? + &fleet_section,
+                        )
                     })
                     .map_err(StageError::setup("the configuration"))
             }
@@ -268,7 +271,7 @@ impl BenchRun<'_> {
         let mut command = if let Some(words) = &self.programs.broker {
             let own = prepared.broker_config.to_string_lossy();
             let choria = prepared.choria_broker_config.to_string_lossy();
-            filled(words, &[("{broker_config}", &own), ("{choria_broker_config}", &choria)])
+            command_with_values(words, &[("{broker_config}", &own), ("{choria_broker_config}", &choria)])
         } else {
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(&prepared.broker_config);
@@ -291,7 +294,8 @@ impl BenchRun<'_> {
         let command = if let Some(words) = self.other {
             let (config, choria) =
                 (network.config.to_string_lossy(), network.choria_config.to_string_lossy());
-            let mut command = filled(words, &[("{config}", &config), ("{choria_config}", &choria)]);
+            let mut command =
+                command_with_values(words, &[("{config}", &config), ("{choria_config}", &choria)]);
             // The Choria framework doesn't start without `USER`.
             if std::env::var_os("USER").is_none() {
                 command.env("USER", "quartermaster");

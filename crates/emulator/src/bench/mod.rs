@@ -350,7 +350,7 @@ pub(crate) struct BenchSetting {
     /// With `renew`: turns `renewal.ask_servers` off.
     #[arg(skip)]
     #[serde(skip)]
-    pub(crate) skips_questions: bool,
+    pub(crate) skips_authorization_checks: bool,
     /// Sends no `status` requests. Every instance answers them, so they would count as the cost of a cluster.
     #[arg(skip)]
     #[serde(skip)]

@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// Time limit for connecting to control.
 const CONNECT: Duration = Duration::from_secs(2);
 /// The control request that is measured: the status, which operators use most.
-const QUESTION: &str = "quartermaster.status";
+const STATUS_SUBJECT: &str = "quartermaster.status";
 
 /// Sends requests repeatedly and records their response times.
 pub(super) struct Probe {
@@ -34,7 +34,7 @@ pub(super) struct Probe {
 /// Waits until control answers. It starts later than the metrics.
 async fn answers(client: &Client) -> bool {
     let end = Instant::now() + LIMIT;
-    while client.request(QUESTION, "{}".into()).await.is_err() {
+    while client.request(STATUS_SUBJECT, "{}".into()).await.is_err() {
         if Instant::now() > end {
             return false;
         }
@@ -80,7 +80,7 @@ impl Probe {
         }
         if let Some(control) = &self.control {
             let begin = Instant::now();
-            let answered = control.request(QUESTION, "{}".into()).await.is_ok();
+            let answered = control.request(STATUS_SUBJECT, "{}".into()).await.is_ok();
             self.control_taken.push(answered.then(|| begin.elapsed()));
         }
     }

@@ -39,7 +39,10 @@ pub(super) fn logged_progress(fleet: &ChildProcess) -> ProgressLine {
 
 /// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first
 /// lost server decides, because staging then holds the others back.
-pub(super) fn dead_end(ProgressLine { totals, defect, .. }: &ProgressLine, failures: u64) -> Option<String> {
+pub(super) fn why_never_in_service(
+    ProgressLine { totals, defect, .. }: &ProgressLine,
+    failures: u64,
+) -> Option<String> {
     if totals.vanished > 0 {
         let why = defect.as_deref().unwrap_or("the reason is unknown");
         Some(format!("servers do not start with the configuration that they received: {why}"))

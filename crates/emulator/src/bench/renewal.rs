@@ -45,7 +45,7 @@ impl BenchRun<'_> {
 
         let start = format!(
             "\nrenewal: {{rate: {RATE}, max_failures: {MAX_FAILURES}, ask_servers: {}, ",
-            !self.setting.skips_questions
+            !self.setting.skips_authorization_checks
         );
         replace_in(&network.config, "\nrenewal: {", &start)
     }
@@ -75,7 +75,7 @@ impl BenchRun<'_> {
             self.wait_for_configures(servers + 1, fleet).await?;
             let own_delay = fleet.latest.times.restart_delays_ms.saturating_sub(delayed_before);
 
-            let used_before = children.processor_time();
+            let used_before = children.cpu_time();
             let all = self.reprovision("node*", network, fleet).await?;
             self.wait_for_configures(2 * servers + 1, fleet).await?;
 
@@ -84,7 +84,7 @@ impl BenchRun<'_> {
                 one_s: one.as_secs_f64(),
                 own_delay_s: seconds(own_delay),
                 all_s: all.as_secs_f64(),
-                cpu_s: children.processor_time().saturating_sub(used_before).as_secs_f64(),
+                cpu_s: children.cpu_time().saturating_sub(used_before).as_secs_f64(),
                 median_outage_s: fleet.latest.times.median_outage_ms.map_or(f64::NAN, seconds),
                 longest_outage_s: fleet.latest.times.longest_outage_ms.map_or(f64::NAN, seconds),
             }))
@@ -104,8 +104,8 @@ impl BenchRun<'_> {
     /// Waits until the servers have been configured this often, serve again, and have been asked.
     async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), StageError> {
         let is_done = |ProgressLine { totals, times, .. }: &ProgressLine| {
-            let are_asked = self.setting.skips_questions || times.asked >= count;
-            totals.configures >= count && totals.provisioned == totals.servers && are_asked
+            let are_checked = self.setting.skips_authorization_checks || times.asked >= count;
+            totals.configures >= count && totals.provisioned == totals.servers && are_checked
         };
 
         while !is_done(&fleet.latest) {

@@ -85,9 +85,9 @@ impl Soak {
         add("threads", self.threads);
 
         let grown = grown_resources(self.memory_kib, self.descriptors, self.threads);
-        let verdict = if self.flat { "resource usage is stable".to_owned() } else { grown.join(", ") };
+        let conclusion = if self.flat { "resource usage is stable".to_owned() } else { grown.join(", ") };
         format!(
-            "{}\n{} servers in {} waves over {:.0} s, {} waves did not finish in time\n{table}\n{verdict}",
+            "{}\n{} servers in {} waves over {:.0} s, {} waves did not finish in time\n{table}\n{conclusion}",
             self.machine.line(),
             self.provisioned,
             self.waves,

@@ -183,7 +183,7 @@ fn provision(
         return Err(Refusal::Silent);
     }
     let is_serving = server.memory.serving.is_some();
-    if is_serving && action == "reprovision" && !allows_call(server, &request.caller) {
+    if is_serving && action == "reprovision" && !allows_reprovision(server, &request.caller) {
         return Err(Refusal::failed(NOT_AUTHORIZED));
     }
     if is_serving && action == "reprovision" && server.has(action, &ServerFault::IgnoresArguments) {
@@ -222,7 +222,7 @@ fn provision(
 }
 
 /// Whatever its reply leaves open is taken to allow the call.
-fn allows_call(server: &EmulatedServer, caller: &str) -> bool {
+fn allows_reprovision(server: &EmulatedServer, caller: &str) -> bool {
     let edited = server.fault("reprovision", |fault| match fault {
         ServerFault::EditedPolicy { allows } => Some(*allows),
         _ => None,
@@ -273,8 +273,8 @@ fn gen25519(server: &mut EmulatedServer, nonce: &str, now: WallClock) -> String 
     let key = SigningKey::from_bytes(&seed);
     server.disk.server_jwt = None;
     server.disk.seed = Some(seed);
-    // With `made_key`, the machine soon shows evidence in its facts that ties the new key to its host key.
-    server.made_key(|| Some(FreshKey::of_ed25519(key.verifying_key().as_bytes())), now);
+    // With `schedule_attestation`, the machine soon shows evidence in its facts that ties the new key to its host key.
+    server.schedule_attestation(|| Some(FreshKey::of_ed25519(key.verifying_key().as_bytes())), now);
     let public = hex::encode(key.verifying_key().to_bytes());
     let signature = hex::encode(key.sign(nonce.as_bytes()).to_bytes());
     format!(r#"{{"public_key":"{public}","directory":"{CONFIG_DIR}","signature":"{signature}"}}"#)
@@ -288,7 +288,7 @@ fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject, now: WallClock) 
     let request =
         request.map_err(|error| Refusal::failed(format!("Could not create private key: {error}")))?;
     let (csr, public_key) = (json!(request.csr), json!(request.public_key));
-    server.made_key(|| requested_key(&request.csr), now);
+    server.schedule_attestation(|| requested_key(&request.csr), now);
     server.disk.csr =
         Some(Box::new(CsrReply { csr: request.csr, public_key: String::new(), ssldir: SSL_DIR.to_owned() }));
     Ok(format!(r#"{{"csr":{csr},"public_key":{public_key},"ssldir":"{SSL_DIR}"}}"#))

@@ -18,7 +18,7 @@ use super::server::{EmulatedServer, after};
 impl EmulatedServer {
     /// Notes the key that the server has just made, and when its evidence will appear: the real script takes
     /// a moment. `key` is only called if the machine shows evidence.
-    pub(super) fn made_key(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
+    pub(super) fn schedule_attestation(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
         self.disk.fresh =
             self.settings.attestation.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
     }

@@ -26,7 +26,7 @@ use super::record::{FleetEvent, Totals};
 const HANDSHAKES: usize = 64;
 
 #[derive(Clone)]
-pub(super) enum BrokerLogin {
+pub(super) enum BrokerCredentials {
     /// A server in provisioning mode: with its provisioning token and the user and password from that token.
     Provisioning,
     /// A provisioned server of a network with tokens: with its own, and the broker's nonce signed by its key.
@@ -70,13 +70,13 @@ impl Connector {
     pub(super) async fn connect(
         &self,
         name: Option<String>,
-        login: BrokerLogin,
+        credentials: BrokerCredentials,
         brokers: Option<Vec<String>>,
         subjects: Vec<String>,
     ) -> Result<(Client, Vec<async_nats::Subscriber>), FleetConnectError> {
         // The semaphore is never closed.
         let permit = self.handshakes.acquire().await.ok();
-        let client = self.open(name, login, brokers).await?;
+        let client = self.open(name, credentials, brokers).await?;
         let mut subscribers = Vec::with_capacity(subjects.len());
         for subject in subjects {
             subscribers.push(client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?);
@@ -99,19 +99,19 @@ impl Connector {
     async fn open(
         &self,
         name: Option<String>,
-        login: BrokerLogin,
+        credentials: BrokerCredentials,
         brokers: Option<Vec<String>>,
     ) -> Result<Client, FleetConnectError> {
         let network = &self.settings.network;
         // Tests can ask that waiting servers use the brokers in their provisioning token, as real ones do.
-        let brokers = brokers.unwrap_or_else(|| match login {
-            BrokerLogin::Provisioning if network.is_dialled => network.brokers(),
+        let brokers = brokers.unwrap_or_else(|| match credentials {
+            BrokerCredentials::Provisioning if network.is_dialled => network.brokers(),
             _ => self.settings.brokers.clone(),
         });
 
         let settings = Arc::clone(&self.settings);
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
-            let auth = auth(&login, &settings, &nonce);
+            let auth = auth(&credentials, &settings, &nonce);
             async move { Ok(auth) }
         })
         .custom_inbox_prefix("provisioning.reply")
@@ -145,10 +145,10 @@ impl Connector {
     }
 }
 
-fn auth(login: &BrokerLogin, settings: &EmulatorSettings, nonce: &[u8]) -> Auth {
+fn auth(credentials: &BrokerCredentials, settings: &EmulatorSettings, nonce: &[u8]) -> Auth {
     let mut auth = Auth::new();
-    match login {
-        BrokerLogin::Provisioning => {
+    match credentials {
+        BrokerCredentials::Provisioning => {
             let network = &settings.network;
             let claims = &network.claims;
             auth.token = Some(network.jwt.clone());
@@ -158,12 +158,12 @@ fn auth(login: &BrokerLogin, settings: &EmulatorSettings, nonce: &[u8]) -> Auth 
             };
             (auth.username, auth.password) = settings.user.clone().or_else(of_token).unzip();
         }
-        BrokerLogin::Server { jwt, seed } => {
+        BrokerCredentials::Server { jwt, seed } => {
             auth.token = Some(jwt.clone());
             auth.jwt = Some(jwt.clone());
             auth.signature = Some(SigningKey::from_bytes(seed).sign(nonce).to_bytes().to_vec());
         }
-        BrokerLogin::None => {}
+        BrokerCredentials::None => {}
     }
     auth
 }

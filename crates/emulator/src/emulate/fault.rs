@@ -231,7 +231,7 @@ impl FaultKind {
 
 /// The servers an entry applies to.
 #[derive(Debug, Clone, PartialEq)]
-enum Who {
+enum FaultTargets {
     Share(f64),
     Named(Vec<String>),
 }
@@ -241,7 +241,7 @@ struct FaultEntry {
     /// `None`: each server draws its own malformation.
     fault: Option<ServerFault>,
     action: Option<&'static str>,
-    who: Who,
+    targets: FaultTargets,
 }
 
 /// A fault of one server, optionally limited to one action.
@@ -278,9 +278,9 @@ impl FaultPlan {
         let mut faults = Vec::new();
         for (position, entry) in self.entries.iter().enumerate() {
             let mut random = seeded(seed, &format!("fault {position} {identity}"));
-            let chosen = match &entry.who {
-                Who::Share(share) => random.random_bool(*share),
-                Who::Named(names) => names.iter().any(|name| name == identity),
+            let chosen = match &entry.targets {
+                FaultTargets::Share(share) => random.random_bool(*share),
+                FaultTargets::Named(names) => names.iter().any(|name| name == identity),
             };
             if chosen {
                 let all = Malformation::value_variants();
@@ -295,14 +295,14 @@ impl FaultPlan {
 }
 
 fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
-    let Some((what, who)) = entry.split_once('=') else {
+    let Some((what, targets)) = entry.split_once('=') else {
         return Err(format!(
             "fault `{entry}` does not say which servers it affects: use {entry}=0.1, {entry}=all or {entry}=@identity"
         ));
     };
     // The short form `facts=2MiB` applies to all servers.
-    if what == "facts" && parse_size(who).is_some() {
-        return parse_entry(&format!("facts:{who}=all"));
+    if what == "facts" && parse_size(targets).is_some() {
+        return parse_entry(&format!("facts:{targets}=all"));
     }
     let (what, action) = what.split_once('/').map_or((what, None), |(what, action)| (what, Some(action)));
     let (name, argument) = what.split_once(':').map_or((what, None), |(name, text)| (name, Some(text)));
@@ -316,8 +316,8 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
         }
         (true, Some(ServerFault::Malformed(malformation)))
     };
-    let who = parse_who(entry, who)?;
-    let Some(action) = action else { return Ok(FaultEntry { fault, action: None, who }) };
+    let targets = parse_targets(entry, targets)?;
+    let Some(action) = action else { return Ok(FaultEntry { fault, action: None, targets }) };
     let Some(action) = ACTIONS.iter().copied().find(|known| *known == action) else {
         return Err(format!(
             "unknown action `{action}` in fault `{entry}`{}",
@@ -330,22 +330,26 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     };
     let why = match only {
         Some(only) => format!("it only affects the reply to {only}"),
-        None if per_action => return Ok(FaultEntry { fault, action: Some(action), who }),
+        None if per_action => return Ok(FaultEntry { fault, action: Some(action), targets }),
         None => "it affects the whole server, not individual replies".to_owned(),
     };
     Err(format!("fault `{name}` cannot be limited to action `{action}`: {why}"))
 }
 
-fn parse_who(entry: &str, text: &str) -> Result<Who, String> {
-    let who = if text == "all" {
-        Some(Who::Share(1.0))
+fn parse_targets(entry: &str, text: &str) -> Result<FaultTargets, String> {
+    let targets = if text == "all" {
+        Some(FaultTargets::Share(1.0))
     } else if text.starts_with('@') {
         let names = text.split('+').map(|name| Identity::parse(name.strip_prefix('@').unwrap_or(name)));
-        names.map(|name| name.map(|name| name.to_string())).collect::<Result<_, _>>().map(Who::Named).ok()
+        names
+            .map(|name| name.map(|name| name.to_string()))
+            .collect::<Result<_, _>>()
+            .map(FaultTargets::Named)
+            .ok()
     } else {
-        text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(Who::Share)
+        text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(FaultTargets::Share)
     };
-    who.ok_or_else(|| {
+    targets.ok_or_else(|| {
         format!("`{text}` in fault `{entry}` must be a fraction between 0 and 1, `all` or `@identity`")
     })
 }

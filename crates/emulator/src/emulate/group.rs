@@ -26,7 +26,7 @@ use quartermaster_proto::choria::subject;
 use tokio::sync::{Barrier, mpsc};
 use tokio::time::Instant;
 
-use super::connection::{BrokerLogin, Connector, FleetConnectError};
+use super::connection::{BrokerCredentials, Connector, FleetConnectError};
 use super::record::{FleetEvent, Totals};
 use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, Serving};
 
@@ -194,12 +194,12 @@ impl GroupTask {
         &self,
         session: &mut GroupConnection,
         name: Option<String>,
-        login: BrokerLogin,
+        credentials: BrokerCredentials,
         brokers: Option<Vec<String>>,
         subjects: Vec<String>,
     ) -> Result<(), FleetConnectError> {
         self.hang_up(session);
-        let (client, subscribers) = self.connector.connect(name, login, brokers, subjects).await?;
+        let (client, subscribers) = self.connector.connect(name, credentials, brokers, subjects).await?;
         session.clients.push(client);
         for subscriber in subscribers {
             session.listen(FIRST, subscriber);
@@ -218,7 +218,7 @@ impl GroupTask {
             subjects.extend(self.group.index.keys().map(|name| format!("{COLLECTIVE}.node.{name}")));
         }
         let name = self.group.index.keys().next().filter(|_| self.own_connection).cloned();
-        self.reconnect(session, name, BrokerLogin::Provisioning, None, subjects).await
+        self.reconnect(session, name, BrokerCredentials::Provisioning, None, subjects).await
     }
 
     /// Subscribes in the collectives of a provisioned server. With a connection of its own, it logs in again.
@@ -229,7 +229,9 @@ impl GroupTask {
         serving: Serving,
     ) -> Result<(), FleetConnectError> {
         let brokers = self.group.servers.lock().get(position).and_then(EmulatedServer::own_brokers);
-        let login = serving.login.map_or(BrokerLogin::None, |(jwt, seed)| BrokerLogin::Server { jwt, seed });
+        let credentials = serving
+            .credentials
+            .map_or(BrokerCredentials::None, |(jwt, seed)| BrokerCredentials::Server { jwt, seed });
         let node = if self.wildcard { ">" } else { &serving.identity };
         let mut subjects = Vec::new();
         for collective in &serving.collectives {
@@ -237,7 +239,7 @@ impl GroupTask {
             subjects.push(format!("{collective}.node.{node}"));
         }
         if self.own_connection {
-            return self.reconnect(session, Some(serving.identity), login, brokers, subjects).await;
+            return self.reconnect(session, Some(serving.identity), credentials, brokers, subjects).await;
         }
 
         if let Some(brokers) = brokers {
@@ -267,7 +269,7 @@ impl GroupTask {
         }
 
         let (client, _) =
-            self.connector.connect(None, BrokerLogin::None, Some(brokers.clone()), Vec::new()).await?;
+            self.connector.connect(None, BrokerCredentials::None, Some(brokers.clone()), Vec::new()).await?;
         let index = session.clients.len();
         session.clients.push(client);
         session.dialled.insert(brokers, index);

@@ -31,8 +31,8 @@ impl EmulatedServer {
                 self.fault("", |fault| if let ServerFault::Lock(time) = fault { Some(*time) } else { None })
             {
                 // The server acts as if another provisioner had already reserved it.
-                let stranger = "stranger.example.net.choria=stranger".to_owned();
-                self.memory.lock = Some((stranger, after(now, time)));
+                let other_provisioner = "stranger.example.net.choria=stranger".to_owned();
+                self.memory.lock = Some((other_provisioner, after(now, time)));
             }
             self.announce(EventKind::Startup, None, now);
             self.apply_vanish_fault("", now);
@@ -241,17 +241,17 @@ impl EmulatedServer {
     /// How the server connects with its new configuration; `None` if it stays in provisioning mode.
     fn serving(&self) -> Option<Serving> {
         let config = self.disk.config.as_ref().filter(|_| self.provisions() == Some(false))?;
-        let (login, default) = if config.get("plugin.security.provider").is_some_and(|name| name == "choria")
-        {
-            // Without usable credentials, such a server falls back to provisioning mode regardless of its
-            // configuration.
-            (Some(self.disk.server_jwt.clone().zip(self.disk.seed)?), "choria")
-        } else {
-            (None, "mcollective")
-        };
+        let (credentials, default) =
+            if config.get("plugin.security.provider").is_some_and(|name| name == "choria") {
+                // Without usable credentials, such a server falls back to provisioning mode regardless of its
+                // configuration.
+                (Some(self.disk.server_jwt.clone().zip(self.disk.seed)?), "choria")
+            } else {
+                (None, "mcollective")
+            };
         let collectives = config.get("collectives").map_or(default, String::as_str).split(',').map(str::trim);
         let collectives = collectives.filter(|name| !name.is_empty()).map(str::to_owned).collect();
         let identity = config.get("identity").cloned().unwrap_or_else(|| self.identity.to_string());
-        Some(Serving { identity, collectives, login })
+        Some(Serving { identity, collectives, credentials })
     }
 }

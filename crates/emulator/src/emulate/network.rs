@@ -34,7 +34,7 @@ pub struct Network {
     /// The contents of `provisioning.jwt`.
     pub jwt: String,
     pub claims: ProvisioningClaims,
-    signer: Option<SigningKey>,
+    signing_key: Option<SigningKey>,
     /// The key that verifies server tokens. `None` disables the check.
     pub server_key: Option<VerifyKey>,
     /// The issuer or CA that the brokers trust. If it is known, servers don't start with a configuration that
@@ -73,7 +73,7 @@ impl Network {
         Ok(Self {
             jwt,
             claims,
-            signer: None,
+            signing_key: None,
             server_key: None,
             trust: NetworkTrust::Unknown,
             is_dialled: false,
@@ -81,9 +81,9 @@ impl Network {
         })
     }
 
-    fn with_signer(jwt: &str, signer: SigningKey) -> Result<Self, NetworkError> {
-        let server_key = Some(VerifyKey::Ed25519(signer.verifying_key().to_bytes()));
-        Ok(Self { signer: Some(signer), server_key, ..Self::from_jwt(jwt)? })
+    fn with_signing_key(jwt: &str, signing_key: SigningKey) -> Result<Self, NetworkError> {
+        let server_key = Some(VerifyKey::Ed25519(signing_key.verifying_key().to_bytes()));
+        Ok(Self { signing_key: Some(signing_key), server_key, ..Self::from_jwt(jwt)? })
     }
 
     /// Creates a network with keys from `seed`, for tests without a provisioner process.
@@ -97,7 +97,7 @@ impl Network {
         let v2 = generation == Generation::V2;
         let jwt = provisioning_jwt(token, "nats://127.0.0.1:4222", v2, upgradable, &key)
             .map_err(NetworkError::Sign)?;
-        Self::with_signer(&jwt, key)
+        Self::with_signing_key(&jwt, key)
     }
 
     /// Loads a network from a directory written by [`super::prepare()`] or `quartermaster init`.
@@ -109,12 +109,12 @@ impl Network {
         if let Some(issuer) = find(&["issuer.seed", "offline/issuer.seed"]) {
             let key = read_key(issuer)?;
             let trust = NetworkTrust::Issuer { public_key: Some(key.verifying_key().to_bytes()) };
-            return Ok(Self { trust, ..Self::with_signer(&jwt, key)? });
+            return Ok(Self { trust, ..Self::with_signing_key(&jwt, key)? });
         }
         let key = read_key(find(&["offline/image.seed"]).unwrap_or_else(|| dir.join("signer.seed")))?;
         let ca = find(&["ca.pem", "provisioner/ca.pem"]).map(|file| read(&file)).transpose()?;
         let trust = ca.map_or(NetworkTrust::Unknown, |ca| NetworkTrust::Certificates { ca: ca.to_string() });
-        Ok(Self { trust, ..Self::with_signer(&jwt, key)? })
+        Ok(Self { trust, ..Self::with_signing_key(&jwt, key)? })
     }
 
     /// The protocol version of its servers.
@@ -155,8 +155,8 @@ impl Network {
         urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
     }
 
-    pub(super) fn signer(&self) -> Option<&SigningKey> {
-        self.signer.as_ref()
+    pub(super) fn signing_key(&self) -> Option<&SigningKey> {
+        self.signing_key.as_ref()
     }
 
     /// The claims of the provisioning token as they are encoded in it.
@@ -172,7 +172,7 @@ impl Network {
     pub(super) fn signed(&self, change: impl FnOnce(&mut Map<String, Value>)) -> Option<String> {
         let mut claims = self.decoded_claims()?;
         change(&mut claims);
-        Some(sign(&claims.into(), self.signer()?))
+        Some(sign(&claims.into(), self.signing_key()?))
     }
 }
 

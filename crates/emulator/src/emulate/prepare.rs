@@ -93,8 +93,11 @@ pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetwork
     let dir =
         std::path::absolute(dir).map_err(|source| PrepareError::Write { path: dir.to_owned(), source })?;
     let mut random = seeded(settings.seed.unwrap_or_else(rand::random), "prepare");
-    let mut folder =
-        |name: &str| NetworkFolder { dir: dir.join(name), settings, random: seeded(random.random(), name) };
+    let mut folder = |name: &str| NetworkDirectory {
+        dir: dir.join(name),
+        settings,
+        random: seeded(random.random(), name),
+    };
     let plain = folder("plain").plain()?;
     let (issuer, x509) = (folder("issuer"), folder("x509"));
     // This comes first, because `issuer` and `broker` use the broker's certificate that it writes.
@@ -105,13 +108,13 @@ pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetwork
 }
 
 /// The directory of a network.
-struct NetworkFolder<'a> {
+struct NetworkDirectory<'a> {
     dir: PathBuf,
     settings: &'a PrepareSettings,
     random: Xoshiro256PlusPlus,
 }
 
-impl NetworkFolder<'_> {
+impl NetworkDirectory<'_> {
     fn write(&self, name: &str, text: &str, mode: u32) -> Result<PathBuf, PrepareError> {
         use std::os::unix::fs::PermissionsExt as _;
         let path = self.dir.join(name);
@@ -172,14 +175,14 @@ impl NetworkFolder<'_> {
 
     /// Writes the section `fleet`, the login that reaches running servers. It has a file of its own, so that
     /// `provisioner.yaml` also works with the Choria Provisioner, which has no such login.
-    fn fleet_login(&self, section: &Value) -> Result<PathBuf, PrepareError> {
+    fn fleet_section(&self, section: &Value) -> Result<PathBuf, PrepareError> {
         self.write("fleet.yaml", &format!("fleet: {section}\n"), 0o644)
     }
 
     fn plain(mut self) -> Result<NetworkFiles, PrepareError> {
         let key = self.key("signer")?;
         self.provisioning_token(false, &key)?;
-        self.fleet_login(&json!({"collectives": ["mcollective"]}))?;
+        self.fleet_section(&json!({"collectives": ["mcollective"]}))?;
         let helper = self.helpers(&[("plugin.security.provider", "file")])?;
         let choria = format!(
             "identity = provisioner.example.net\nplugin.security.provider = file\n\
@@ -209,7 +212,7 @@ impl NetworkFolder<'_> {
         ])?;
         let broker = self.choria_broker(&issuer)?;
         let token = self.client("fleet", ClientRole::Fleet, "quartermaster", &issuer)?;
-        self.fleet_login(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
+        self.fleet_section(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
         let dir = self.dir.display();
         let choria = format!(
             "identity = provisioner_signer\nplugin.choria.middleware_hosts = nats://{}\n\
@@ -230,7 +233,7 @@ impl NetworkFolder<'_> {
     fn x509(mut self) -> Result<NetworkFiles, PrepareError> {
         let key = self.key("signer")?;
         self.provisioning_token(false, &key)?;
-        self.fleet_login(&json!({"collectives": ["mcollective"]}))?;
+        self.fleet_section(&json!({"collectives": ["mcollective"]}))?;
         // Keep existing certificates: a running broker may already use them.
         if !self.dir.join("ca.key").exists() {
             for (name, certified) in ["ca", "broker", "provisioner"].iter().zip(create_authority()?) {

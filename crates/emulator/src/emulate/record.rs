@@ -161,7 +161,7 @@ pub enum FleetEvent {
     /// The server serves again, this long after a restart has taken it out of service.
     Outage(Duration),
     /// The running server was asked whether it would obey a call, for the first time since its start.
-    Asked,
+    AuthorizationCheck,
     /// A fault withheld the reply to an executed request or made it unreadable.
     ReplyLost,
     PowerCut,
@@ -269,7 +269,7 @@ impl FleetStats {
             FleetEvent::Attempt(_)
             | FleetEvent::RestartDelay(_)
             | FleetEvent::Outage(_)
-            | FleetEvent::Asked => return,
+            | FleetEvent::AuthorizationCheck => return,
             FleetEvent::Request => &mut self.requests,
             FleetEvent::Dropped => &mut self.dropped,
             FleetEvent::Restarted => &mut self.restarts,
@@ -304,10 +304,10 @@ pub(super) struct FleetFigures {
     /// Milliseconds for which servers were out of service.
     outages: Vec<u64>,
     restart_delays: Duration,
-    questioned: u64,
+    authorization_checks: u64,
     started: Option<Instant>,
     /// When the first request arrived.
-    asked: Option<Instant>,
+    first_request: Option<Instant>,
     /// When the latest server was configured.
     configured: Option<Instant>,
     /// When the latest server came back from its restart.
@@ -338,13 +338,13 @@ impl Totals {
             }
             FleetEvent::Phase(_, ServerPhase::Provisioned) => figures.back = Some(Instant::now()),
             FleetEvent::Request => {
-                figures.asked.get_or_insert_with(Instant::now);
+                figures.first_request.get_or_insert_with(Instant::now);
             }
             FleetEvent::Configured(_) => figures.configured = Some(Instant::now()),
             FleetEvent::Attempt(took) => figures.attempts.push(whole_ms(took)),
             FleetEvent::RestartDelay(delay) => figures.restart_delays += delay,
             FleetEvent::Outage(took) => figures.outages.push(whole_ms(took)),
-            FleetEvent::Asked => figures.questioned += 1,
+            FleetEvent::AuthorizationCheck => figures.authorization_checks += 1,
             _ => {}
         }
         drop(figures);
@@ -360,12 +360,12 @@ impl FleetFigures {
         FleetTimes {
             median_attempt_ms: median(&self.attempts),
             worked_ms: until_configured(self.started),
-            served_ms: until_configured(self.asked),
+            served_ms: until_configured(self.first_request),
             back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),
             restart_delays_ms: whole_ms(self.restart_delays),
             median_outage_ms: median(&self.outages),
             longest_outage_ms: self.outages.iter().copied().max(),
-            asked: self.questioned,
+            asked: self.authorization_checks,
         }
     }
 }

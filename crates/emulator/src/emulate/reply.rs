@@ -241,7 +241,7 @@ impl Malformation {
             }
             Self::JwtHs256 => Token(|network| {
                 // Like an attacker who only knows the file with the public key.
-                let secret = hex::encode(network.signer()?.verifying_key().to_bytes());
+                let secret = hex::encode(network.signing_key()?.verifying_key().to_bytes());
                 let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret.as_bytes());
                 let text = format!("{}.{}", encode_header("HS256"), network.encoded_claims());
                 Some(format!("{text}.{}", encode(aws_lc_rs::hmac::sign(&key, text.as_bytes()).as_ref())))
@@ -274,7 +274,7 @@ impl Malformation {
             }
             Self::JwtOtherKey => Token(|network| {
                 let other = ed25519_dalek::SigningKey::from_bytes(
-                    &network.signer()?.to_bytes().map(|byte| byte ^ 0x5a),
+                    &network.signing_key()?.to_bytes().map(|byte| byte ^ 0x5a),
                 );
                 Some(sign(&Value::Object(network.decoded_claims()?), &other))
             }),
@@ -468,7 +468,7 @@ pub(super) fn seal(
     let hop = settings.brokers.first().map_or("", String::as_str);
     let hop = Some([hop, &reply.sender, hop]);
     // Only a provisioned server has a token of its own with which it can sign.
-    let frame = match server.memory.serving.as_ref().and_then(|serving| serving.login.as_ref()) {
+    let frame = match server.memory.serving.as_ref().and_then(|serving| serving.credentials.as_ref()) {
         Some((token, seed)) if open.generation == Generation::V2 => {
             seal_signed_reply(&reply, &SigningKey::from_seed(seed), token, hop)
         }

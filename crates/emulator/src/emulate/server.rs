@@ -61,7 +61,7 @@ pub struct Serving {
     pub collectives: Vec<String>,
     /// Server token, and the seed of the key that signs the broker's nonce; `None` in a network without
     /// tokens.
-    pub login: Option<(String, [u8; 32])>,
+    pub credentials: Option<(String, [u8; 32])>,
 }
 
 impl std::fmt::Debug for Serving {
@@ -99,7 +99,7 @@ pub(super) struct ServerMemory {
     /// `None` in provisioning mode.
     pub(super) serving: Option<Serving>,
     /// Whether a provisioner has asked if it would obey a call.
-    was_asked: bool,
+    has_seen_authorization_check: bool,
 }
 
 /// Survives a restart.
@@ -262,9 +262,9 @@ impl EmulatedServer {
                 expires: self.record.expires,
                 is_obeyed: result.is_ok(),
             });
-        } else if is_reprovision && !self.memory.was_asked {
-            self.memory.was_asked = true;
-            self.note(FleetEvent::Asked);
+        } else if is_reprovision && !self.memory.has_seen_authorization_check {
+            self.memory.has_seen_authorization_check = true;
+            self.note(FleetEvent::AuthorizationCheck);
         }
         if let Err(Refusal::Error(_, text)) = &result {
             self.record.last_error = Some(text.clone());

@@ -264,7 +264,7 @@ impl AdmissionFacts {
 
         // A key that we can't use, such as a short one, doesn't spoil the others.
         let mut results: Vec<_> =
-            attestation.signatures().map(|text| signer(text, &attestation.statement)).collect();
+            attestation.signatures().map(|text| verified_host_key(text, &attestation.statement)).collect();
         if results.iter().any(Result::is_ok) {
             results.retain(Result::is_ok);
         }
@@ -273,7 +273,7 @@ impl AdmissionFacts {
     }
 }
 
-fn signer(signature: &str, statement: &str) -> Result<MachineKey, AttestationError> {
+fn verified_host_key(signature: &str, statement: &str) -> Result<MachineKey, AttestationError> {
     let signature = SshSig::from_pem(signature).map_err(|error| match error {
         ssh_key::Error::AlgorithmUnknown | ssh_key::Error::AlgorithmUnsupported { .. } => {
             AttestationError::Algorithm

@@ -183,7 +183,7 @@ pub fn verify_chain(
 
 /// The key that must have signed a server or client token: the chain issuer's key if the token names one and
 /// the configured key is an organisation's Ed25519 key, otherwise the configured key.
-pub(crate) fn signer_of(
+pub(crate) fn signing_key_of(
     token: &StandardClaims,
     configured: &VerifyKey,
     now: WallClock,

@@ -100,7 +100,7 @@ struct CloudEvent<'a> {
 
 /// The fields that distinguish the encodings.
 #[derive(Deserialize)]
-struct Marks<'a> {
+struct EncodingMarkers<'a> {
     #[serde(default, borrow)]
     protocol: Cow<'a, str>,
     #[serde(default, borrow)]
@@ -149,10 +149,10 @@ pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
 /// # Errors
 /// [`EventError`]. Limits are checked before anything is allocated.
 pub fn decode(bytes: &[u8]) -> Result<Event, EventError> {
-    let marks: Marks<'_> = json::object(bytes, &Limits::EVENT).map_err(EventError::Json)?;
-    let document = if marks.protocol.starts_with(PREFIX) {
+    let markers: EncodingMarkers<'_> = json::object(bytes, &Limits::EVENT).map_err(EventError::Json)?;
+    let document = if markers.protocol.starts_with(PREFIX) {
         json::object::<EventDocument<'_>>(bytes, &Limits::EVENT).map_err(EventError::Json)?
-    } else if marks.specversion == "1.0" && marks.source == PREFIX {
+    } else if markers.specversion == "1.0" && markers.source == PREFIX {
         json::object::<Enclosing<'_>>(bytes, &Limits::EVENT).map_err(EventError::Json)?.data.0
     } else {
         return Err(EventError::Unsupported);

@@ -32,7 +32,7 @@ const PROVIDER: &str = "plugin.security.provider";
 const SERVER_ANONYMOUS: &str = "plugin.security.server_anon_tls";
 const CLIENT_ANONYMOUS: &str = "plugin.security.client_anon_tls";
 const ISSUERS: &str = "plugin.security.issuer.names";
-const SIGNERS: &str = "plugin.security.choria.trusted_signers";
+const TRUSTED_SIGNERS: &str = "plugin.security.choria.trusted_signers";
 /// The provider `choria` refuses to start with these.
 const OTHER_TOKENS: [&str; 4] = [
     "plugin.choria.security.server.token_file",
@@ -264,17 +264,17 @@ impl<'a> Judge<'a> {
     }
 
     /// A problem that is only certain if the network is known.
-    fn unfit(&mut self, problem: String) {
+    fn refuse_if_network_known(&mut self, problem: String) {
         let is_known = self.network.trust != NetworkTrust::Unknown;
         if is_known { &mut self.found.errors } else { &mut self.found.warnings }.push(problem);
     }
 
     /// A problem that is only certain on our own brokers.
-    fn unfit_here(&mut self, problem: String) {
+    fn refuse_on_own_brokers(&mut self, problem: String) {
         if self.certain.joins_network || self.network.trust == NetworkTrust::Unknown {
-            self.unfit(problem);
+            self.refuse_if_network_known(problem);
         } else {
-            self.doubt(format!("{problem} (ignore this if the server is meant for another network)"));
+            self.warn(format!("{problem} (ignore this if the server is meant for another network)"));
         }
     }
 
@@ -283,7 +283,7 @@ impl<'a> Judge<'a> {
         self.found.errors.push(problem);
     }
 
-    fn doubt(&mut self, problem: String) {
+    fn warn(&mut self, problem: String) {
         self.found.warnings.push(problem);
     }
 
@@ -293,7 +293,7 @@ impl<'a> Judge<'a> {
         if self.setting(key).is_some() || self.certain.has_no_other_settings {
             report(self, problem);
         } else {
-            self.doubt(problem);
+            self.warn(problem);
         }
     }
 
@@ -309,9 +309,9 @@ impl<'a> Judge<'a> {
                  provisioning mode after every restart"
             );
             if self.certain.provisions_by_default {
-                self.report_setting(PROVISION, Self::unfit, problem);
+                self.report_setting(PROVISION, Self::refuse_if_network_known, problem);
             } else {
-                self.doubt(problem);
+                self.warn(problem);
             }
         }
     }
@@ -325,7 +325,7 @@ impl<'a> Judge<'a> {
                     "`configuration` has no `{BROKERS}`, and the server ignores `{SRV_DOMAIN}` because `{USE_SRV}` \
                      is off: set it to \"true\""
                 );
-                return self.report_setting(BROKERS, Self::unfit, problem);
+                return self.report_setting(BROKERS, Self::refuse_if_network_known, problem);
             }
             if has_domain || !self.network.lists_brokers {
                 return;
@@ -333,10 +333,10 @@ impl<'a> Judge<'a> {
 
             let problem = format!("`configuration` has no `{BROKERS}`, so the server only");
             return if uses_srv {
-                self.doubt(format!("{problem} finds a broker if its domain has SRV records"));
+                self.warn(format!("{problem} finds a broker if its domain has SRV records"));
             } else {
                 let problem = format!("{problem} tries Choria's default broker, `puppet`");
-                self.report_setting(BROKERS, Self::unfit_here, problem);
+                self.report_setting(BROKERS, Self::refuse_on_own_brokers, problem);
             };
         };
 
@@ -361,7 +361,7 @@ impl<'a> Judge<'a> {
                     refuse the server"
             ));
         } else {
-            self.doubt(text);
+            self.warn(text);
         }
     }
 
@@ -395,7 +395,7 @@ impl<'a> Judge<'a> {
         // A server that really gets a token may well log in: our own certificate doesn't prove that the
         // brokers refuse tokens.
         if uses_tokens && self.server.token_folder.is_some() {
-            self.doubt(
+            self.warn(
                 "the server gets a token, but Quartermaster's choria.cfg uses a certificate: make sure that the \
                  server's brokers accept tokens"
                     .to_owned(),
@@ -407,7 +407,7 @@ impl<'a> Judge<'a> {
             provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
         self.report_setting(
             PROVIDER,
-            Self::unfit_here,
+            Self::refuse_on_own_brokers,
             format!("`{PROVIDER}` is {found}, but must be {wanted}"),
         );
         // On the brokers of another network it may be right, so the other checks still apply.
@@ -422,10 +422,10 @@ impl<'a> Judge<'a> {
 
         // With *anonymous TLS*, a process shows no certificate. A server then logs in with a token, while the
         // setting for clients needs a remote service that signs their requests.
-        let has_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
+        let has_request_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
-        if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
-            self.unfit(format!(
+        if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_request_signer) {
+            self.refuse_if_network_known(format!(
                 "`{CLIENT_ANONYMOUS}` is a client setting that makes the server exit: remove it"
             ));
         }
@@ -436,13 +436,15 @@ impl<'a> Judge<'a> {
             Some("choria") => self.token(),
             Some("file" | "puppet") | None if self.is_on(SERVER_ANONYMOUS) => {
                 if self.server.token_folder.is_none() {
-                    self.unfit(format!("`{SERVER_ANONYMOUS}` needs a token, but `features.ed25519` is off"));
+                    self.refuse_if_network_known(format!(
+                        "`{SERVER_ANONYMOUS}` needs a token, but `features.ed25519` is off"
+                    ));
                 }
             }
             Some("file") => self.certificate_files(),
             Some("puppet") | None if has_own_files && self.network.trust == NetworkTrust::Unknown => {}
             Some("puppet") | None if has_own_files => {
-                self.doubt(format!(
+                self.warn(format!(
                     "the server needs an existing Puppet certificate, because `{PROVIDER}` is \
                     neither `file` nor `choria`"
                 ));
@@ -451,11 +453,11 @@ impl<'a> Judge<'a> {
                 let problem = format!(
                     "set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"
                 );
-                self.report_setting(PROVIDER, Self::unfit, problem);
+                self.report_setting(PROVIDER, Self::refuse_if_network_known, problem);
             }
             Some("pkcs11" | "certmanager") => {}
             Some(other) => {
-                self.unfit(format!(
+                self.refuse_if_network_known(format!(
                     "`{PROVIDER}` is `{}`, which is not a Choria security provider",
                     shown(other)
                 ));
@@ -467,7 +469,7 @@ impl<'a> Judge<'a> {
 
     fn token(&mut self) {
         let Some(folder) = self.server.token_folder else {
-            return self.unfit(
+            return self.refuse_if_network_known(
                 "the security provider `choria` needs a token, but `features.ed25519` is off".to_owned(),
             );
         };
@@ -480,25 +482,27 @@ impl<'a> Judge<'a> {
                      `ed25519_pubkey.directory` in the helper's input",
                     shown(folder)
                 );
-                self.report_setting(&key, Self::unfit, problem);
+                self.report_setting(&key, Self::refuse_if_network_known, problem);
             }
         }
 
         let other = OTHER_TOKENS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
-            self.unfit(format!(
+            self.refuse_if_network_known(format!(
                 "remove `{key}`: the server exits if it is used with the security provider `choria`"
             ));
         }
 
-        match (self.setting(ISSUERS), self.setting(SIGNERS)) {
+        match (self.setting(ISSUERS), self.setting(TRUSTED_SIGNERS)) {
             (None, None) => {
                 let problem =
                     format!("the server exits unless `{ISSUERS}` and the issuer's public key are set");
-                self.report_setting(ISSUERS, Self::unfit, problem);
+                self.report_setting(ISSUERS, Self::refuse_if_network_known, problem);
             }
             (Some(_), Some(_)) => {
-                self.unfit(format!("the server exits if both `{ISSUERS}` and `{SIGNERS}` are set"));
+                self.refuse_if_network_known(format!(
+                    "the server exits if both `{ISSUERS}` and `{TRUSTED_SIGNERS}` are set"
+                ));
             }
             (Some(names), None) => self.issuers(names),
             (None, Some(_)) => {}
@@ -519,10 +523,10 @@ impl<'a> Judge<'a> {
             match (self.setting(&key).map(hex::decode), expected) {
                 (None | Some(Err(_)), _) => {
                     let problem = format!("the server exits unless `{key}` is set to a hex-encoded public key");
-                    self.report_setting(&key, Self::unfit, problem);
+                    self.report_setting(&key, Self::refuse_if_network_known, problem);
                 }
                 (Some(Ok(found)), Some(expected)) if Some(name) == organisation && found != expected => self
-                    .unfit_here(format!(
+                    .refuse_on_own_brokers(format!(
                         "`{key}` must be the public key of this network's issuer, {}, or the server refuses all \
                          requests",
                         hex::encode(expected)
@@ -536,7 +540,7 @@ impl<'a> Judge<'a> {
         let of_token = self.order().ou;
         let joins_other_organisation = of_token != organisation && list(names).any(|name| name == of_token);
         if joins_other_organisation {
-            return self.doubt(format!(
+            return self.warn(format!(
                 "the server's token is for the organization `{}`, but its provisioning.jwt is for `{}`: make sure \
                  that its brokers trust the token's organization",
                 shown(&of_token),
@@ -545,13 +549,13 @@ impl<'a> Judge<'a> {
         }
 
         if !list(names).any(|name| name == organisation) {
-            self.unfit_here(format!(
+            self.refuse_on_own_brokers(format!(
                 "`{ISSUERS}` must include `{}`, or the server refuses all requests",
                 shown(organisation)
             ));
         }
         if of_token != organisation {
-            self.unfit_here(format!(
+            self.refuse_on_own_brokers(format!(
                 "`server_claims.ou` must be `{}`, or the broker refuses the token",
                 shown(organisation)
             ));
@@ -577,13 +581,13 @@ impl<'a> Judge<'a> {
                 shown(name)
             );
             if joined.is_empty() {
-                return self.unfit(problem);
+                return self.refuse_if_network_known(problem);
             }
-            self.doubt(problem);
+            self.warn(problem);
         }
 
         if let Some(problem) = out_of_reach(self.reply, self.network) {
-            self.doubt(problem);
+            self.warn(problem);
         }
     }
 }

@@ -31,7 +31,7 @@ fn organisation() -> SigningKey {
     SigningKey::from_text("1f5bcd09026ef84134d0963c17d6df388366a8767b418c209168dc8bb579f82b").unwrap()
 }
 
-fn signer() -> SigningKey {
+fn chain_issuer_key() -> SigningKey {
     SigningKey::from_text("8e7099f92288dfe8ac899dba887eaeca9fa33cf8a794fd73e76696670c63ea38").unwrap()
 }
 
@@ -44,7 +44,7 @@ fn random_part() -> [u8; 16] {
 }
 
 fn signing_token(exp: Option<i64>) -> ClientClaims {
-    let public_key = hex::encode(public(&signer()));
+    let public_key = hex::encode(public(&chain_issuer_key()));
     let jti = S_JTI.to_owned();
     ClientClaims {
         callerid: "provisioner_signer".into(),
@@ -77,11 +77,11 @@ fn order() -> ServerTokenOrder {
 }
 
 fn chained() -> TokenIssuer {
-    TokenIssuer::new(signer(), Some(&signing_token(Some(IAT + 10 * YEAR)))).unwrap()
+    TokenIssuer::new(chain_issuer_key(), Some(&signing_token(Some(IAT + 10 * YEAR)))).unwrap()
 }
 
 fn plain() -> TokenIssuer {
-    TokenIssuer::new(signer(), None).unwrap()
+    TokenIssuer::new(chain_issuer_key(), None).unwrap()
 }
 
 fn issue(order: &ServerTokenOrder, issuer: &TokenIssuer) -> IssuedServerToken {
@@ -158,7 +158,7 @@ fn an_issued_token_verifies_up_to_the_organisation() {
     assert_eq!(verify_server(jwt, &key, WallClock::from_seconds(IAT)).unwrap(), issued.claims);
     assert!(jwt.starts_with("eyJhbGciOiJFZERTQSIsInR5cCI6IkpXVCJ9."), "header alg EdDSA, typ JWT");
 
-    let another = VerifyKey::Ed25519(public(&signer()));
+    let another = VerifyKey::Ed25519(public(&chain_issuer_key()));
     assert!(matches!(
         verify_server(jwt, &another, WallClock::from_seconds(IAT)),
         Err(TokenError::Chain(ChainError::IssuerSignature))
@@ -171,7 +171,7 @@ fn without_a_signing_token_the_key_itself_is_the_issuer() {
     assert_eq!(issued.claims.standard.iss.as_deref(), Some(ISSUER_TEXT));
     assert_eq!((issued.claims.standard.tcs, issued.claims.standard.issexp), (None, None));
 
-    let key = VerifyKey::Ed25519(public(&signer()));
+    let key = VerifyKey::Ed25519(public(&chain_issuer_key()));
     assert!(verify_server(issued.jwt.expose_secret(), &key, WallClock::from_seconds(IAT)).is_ok());
 }
 
@@ -195,7 +195,7 @@ fn a_signing_token_must_be_able_to_issue() {
     let check = |change: fn(&mut StandardClaims), expected: ChainError| {
         let mut token = signing_token(Some(IAT + YEAR));
         change(&mut token.standard);
-        assert_eq!(TokenIssuer::new(signer(), Some(&token)).unwrap_err(), expected);
+        assert_eq!(TokenIssuer::new(chain_issuer_key(), Some(&token)).unwrap_err(), expected);
     };
 
     check(|s| s.tcs = None, ChainError::NoTrustChainSignature);
@@ -272,8 +272,8 @@ fn an_empty_field_is_no_order() {
 
 // Expiry.
 
-fn expiry(exp: Option<i64>, signer_exp: i64) -> (i64, Option<IssueWarning>) {
-    let issuer = TokenIssuer::new(signer(), Some(&signing_token(Some(signer_exp)))).unwrap();
+fn expiry(exp: Option<i64>, chain_issuer_exp: i64) -> (i64, Option<IssueWarning>) {
+    let issuer = TokenIssuer::new(chain_issuer_key(), Some(&signing_token(Some(chain_issuer_exp)))).unwrap();
     let token = issue(&ServerTokenOrder { exp, ..order() }, &issuer);
     (token.claims.standard.exp.unwrap(), token.warning)
 }
@@ -295,7 +295,7 @@ fn no_token_outlives_its_issuers() {
     assert_eq!(expiry(None, IAT + 7200).0, IAT + 7200);
     assert_eq!(expiry(Some(IAT + 9000), IAT + 7200).0, IAT + 7200);
 
-    let expired = TokenIssuer::new(signer(), Some(&signing_token(Some(IAT)))).unwrap();
+    let expired = TokenIssuer::new(chain_issuer_key(), Some(&signing_token(Some(IAT)))).unwrap();
     let error =
         issue_server_token(&order(), &expired, YEAR, WallClock::from_seconds(IAT), [0; 16]).unwrap_err();
     assert!(matches!(error, IssueError::Chain(ChainError::IssuerExpired { .. })), "{error}");
@@ -320,7 +320,7 @@ fn broken(change: impl FnOnce(&mut ServerClaims)) -> ChainError {
 fn a_sound_chain_gives_the_issuers_key() {
     let claims = issue(&order(), &chained()).claims;
     let key = verify_chain(&claims.standard, &public(&organisation()), WallClock::from_seconds(IAT));
-    assert_eq!(key, Ok(public(&signer())));
+    assert_eq!(key, Ok(public(&chain_issuer_key())));
 }
 
 #[test]

@@ -111,16 +111,16 @@ fn policy(names: &[&str]) -> CsrPolicy {
     }
 }
 
-fn verdict(csr: Csr, names: &[&str]) -> Result<CheckedCsr, CsrError> {
+fn check_result(csr: Csr, names: &[&str]) -> Result<CheckedCsr, CsrError> {
     check(&csr.pem(), &identity(NAME), &policy(names))
 }
 
 fn accepted(csr: Csr, names: &[&str]) -> Vec<String> {
-    verdict(csr, names).unwrap().names
+    check_result(csr, names).unwrap().names
 }
 
 fn refused(csr: Csr, names: &[&str], expected: &str) {
-    let text = verdict(csr, names).unwrap_err().to_string();
+    let text = check_result(csr, names).unwrap_err().to_string();
     assert!(text.contains(expected), "{text:?} does not say {expected:?}");
     assert!(text.len() < 400 && !text.chars().any(char::is_control), "{text:?}");
 }

@@ -231,22 +231,22 @@ fn the_other_key_types_algorithm_is_refused() {
 
 #[test]
 fn a_strangers_signature_is_refused() {
-    let stranger = SigningKey::from_seed(&[8; 32]);
+    let other_key = SigningKey::from_seed(&[8; 32]);
     assert_eq!(
-        refused(&sign_claims(&good_claims(), &stranger).unwrap(), &ed_verify()),
+        refused(&sign_claims(&good_claims(), &other_key).unwrap(), &ed_verify()),
         TokenError::Signature.to_string()
     );
 }
 
 #[test]
 fn a_key_named_in_the_header_is_not_used() {
-    let stranger = SigningKey::from_seed(&[8; 32]);
-    let x = URL_SAFE_NO_PAD.encode(stranger.ed25519_public().unwrap());
+    let other_key = SigningKey::from_seed(&[8; 32]);
+    let x = URL_SAFE_NO_PAD.encode(other_key.ed25519_public().unwrap());
     let header = format!(r#"{{"alg":"EdDSA","jwk":{{"kty":"OKP","crv":"Ed25519","x":"{x}"}}}}"#);
 
     let message = unsigned(&header, "");
     let message = message.trim_end_matches('.');
-    let signature = URL_SAFE_NO_PAD.encode(stranger.sign(message.as_bytes()).unwrap());
+    let signature = URL_SAFE_NO_PAD.encode(other_key.sign(message.as_bytes()).unwrap());
 
     assert!(refused(&format!("{message}.{signature}"), &ed_verify()).contains("signature does not match"));
 }

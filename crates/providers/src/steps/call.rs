@@ -65,7 +65,7 @@ pub(super) enum CallEnd {
     Unknown {
         why: String,
         /// True if the provider may know the outcome later. Otherwise, only an operator can find out.
-        later: bool,
+        may_resolve_later: bool,
     },
     /// No further attempt may start.
     Stopped,
@@ -120,8 +120,8 @@ impl StepContext {
     /// the log now.
     pub(super) async fn call(&self, pending: &mut PendingCall) -> Option<CallEnd> {
         let is_undo = pending.undo_index.is_some();
-        // `made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
-        let (mut made, mut repeats, mut last_error) = (0, 0, String::new());
+        // `attempts_made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
+        let (mut attempts_made, mut repeats, mut last_error) = (0, 0, String::new());
         let mut sent = None;
 
         loop {
@@ -133,13 +133,13 @@ impl StepContext {
                     pending.is_unknown = false;
                     answer
                 }
-                Lookup::End(CallEnd::Unknown { why, later }) => {
-                    return Some(unknown(&last_error, why, later));
+                Lookup::End(CallEnd::Unknown { why, may_resolve_later }) => {
+                    return Some(unknown(&last_error, why, may_resolve_later));
                 }
                 Lookup::End(end) => return Some(end),
                 Lookup::Repeat => {
                     repeats += u32::from(pending.is_unknown);
-                    made += 1;
+                    attempts_made += 1;
                     pending.call.attempt = pending.call.attempt.saturating_add(1);
 
                     if !self.write(pending.sent((self.wall_ms)())).await {
@@ -194,10 +194,11 @@ impl StepContext {
                 return None;
             }
 
-            if !may_retry || made >= pending.tries {
+            if !may_retry || attempts_made >= pending.tries {
                 return Some(CallEnd::Failed(reason(&error.to_string())));
             }
-            if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(made))).await {
+            if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(attempts_made))).await
+            {
                 return Some(CallEnd::Stopped);
             }
         }
@@ -212,7 +213,8 @@ impl StepContext {
 
     /// Finds out the outcome of a call without an answer.
     async fn look_up(&self, pending: &PendingCall, repeats: u32) -> Lookup {
-        let unknown = |why: String, later| Lookup::End(CallEnd::Unknown { why, later });
+        let unknown =
+            |why: String, may_resolve_later| Lookup::End(CallEnd::Unknown { why, may_resolve_later });
         let StepCall { provider, action, key, .. } = &pending.call;
         let (mut running, mut failed) = (0, 0);
         loop {
@@ -278,9 +280,9 @@ impl StepContext {
     }
 }
 
-fn unknown(last_error: &str, why: String, later: bool) -> CallEnd {
+fn unknown(last_error: &str, why: String, may_resolve_later: bool) -> CallEnd {
     let why = if last_error.is_empty() { why } else { format!("{last_error}; {why}") };
-    CallEnd::Unknown { why: reason(&why), later }
+    CallEnd::Unknown { why: reason(&why), may_resolve_later }
 }
 
 /// Formats an error for a record: truncated, without control characters.

@@ -210,8 +210,10 @@ impl StepContext {
             match self.call(&mut pending).await? {
                 CallEnd::Stopped => return Some(StepsOutcome::Stopped),
                 CallEnd::Failed(error) if !spec.ignore_failure => return Some(failed(error, false)),
-                // `later`: the provider may yet learn the outcome, so no operator is needed.
-                CallEnd::Unknown { why, later } if !spec.ignore_failure => return Some(failed(why, !later)),
+                // `may_resolve_later`: the provider may yet learn the outcome, so no operator is needed.
+                CallEnd::Unknown { why, may_resolve_later } if !spec.ignore_failure => {
+                    return Some(failed(why, !may_resolve_later));
+                }
                 CallEnd::Done | CallEnd::Failed(_) | CallEnd::Unknown { .. } => {}
             }
         }
@@ -287,7 +289,7 @@ impl StepContext {
                     break;
                 }
                 end => {
-                    result.asks_operator |= matches!(end, CallEnd::Unknown { later: false, .. });
+                    result.asks_operator |= matches!(end, CallEnd::Unknown { may_resolve_later: false, .. });
                     given_up.insert((pending.call.step, pending.undo_index));
                 }
             }

@@ -23,10 +23,10 @@ impl StepRetry {
     pub const DEFAULT: Self =
         Self { base: Duration::from_secs(1), max: Duration::from_secs(30), codes: None };
 
-    /// The delay after `made` attempts, unless the provider specifies one. It is random, so that many calls
+    /// The delay after `attempts_made` attempts, unless the provider specifies one. It is random, so that many calls
     /// are not retried at the same time.
-    pub(super) fn delay(&self, made: u32) -> Duration {
-        let longest = Backoff { first: self.base, cap: self.max }.delay(made.saturating_sub(1));
+    pub(super) fn delay(&self, attempts_made: u32) -> Duration {
+        let longest = Backoff { first: self.base, cap: self.max }.delay(attempts_made.saturating_sub(1));
         longest.mul_f64(rand::rng().random())
     }
 

@@ -115,8 +115,9 @@ impl FigureTable {
             let setting = BenchSetting { servers: 2 * servers, proven: false, few_facts, ..init.clone() };
             FigureRow { program, name, setting, base: None }
         };
-        let renewal = |name, skips_questions| {
-            let setting = BenchSetting { renew: true, skips_questions, proven: false, ..init.clone() };
+        let renewal = |name, skips_authorization_checks| {
+            let setting =
+                BenchSetting { renew: true, skips_authorization_checks, proven: false, ..init.clone() };
             FigureRow { program: Current, name, setting, base: None }
         };
 

@@ -1,7 +1,7 @@
 //! The outermost layer of a Choria message, in both generations of the protocol: routing headers, and the
 //! secure layer in base64.
 //!
-//! `filled` puts content into the first empty string of a JSON text, so no field before `data` may be empty.
+//! `insert_base64` puts content into the first empty string of a JSON text, so no field before `data` may be empty.
 
 use std::borrow::Cow;
 
@@ -90,7 +90,7 @@ pub(super) fn open(bytes: &[u8]) -> Result<OpenTransport, WireError> {
     Ok(OpenTransport { generation, reply_to, sender, secure })
 }
 
-/// Wraps the secure layer for sending. `data` is serialized empty, and `filled` then puts the content there.
+/// Wraps the secure layer for sending. `data` is serialized empty, and `insert_base64` then puts the content there.
 pub(super) fn seal(
     generation: Generation,
     secure: &[u8],
@@ -112,12 +112,12 @@ pub(super) fn seal(
         }),
     };
 
-    std::mem::take(&mut *filled(&frame, secure))
+    std::mem::take(&mut *insert_base64(&frame, secure))
 }
 
 /// Puts bytes as base64 into the first empty string of this JSON. Base64 needs no escapes, and searching it
 /// for them would be the largest part of the work for a request.
-pub(super) fn filled(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
+pub(super) fn insert_base64(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     let place = frame.windows(3).position(|three| three == b":\"\"").map_or(0, |at| at + 2);
     let (before, after) = frame.split_at_checked(place).unwrap_or_default();
     let length = bytes.len().div_ceil(3) * 4;

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::{
     Generation, Layer, Proof, Reply, Request, WireError, reply_hash,
-    transport::{decode, encode, filled},
+    transport::{decode, encode, insert_base64},
 };
 use crate::choria::filter::Filter;
 use crate::choria::sign::{SigningKey, bytes_from_hex, ed25519_verifies};
@@ -83,7 +83,7 @@ struct ReplyMessage<'a> {
 }
 
 pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
-    // `message` stays empty here. `filled` puts the base64 into the first empty string, which spares the
+    // `message` stays empty here. `insert_base64` puts the base64 into the first empty string, which spares the
     // search for characters to escape.
     let frame = json::to_secret_bytes(&RequestMessage {
         protocol: REQUEST.into(),
@@ -98,7 +98,7 @@ pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
         filter: Object(Cow::Borrowed(&request.filter)),
     });
 
-    filled(&frame, &request.payload)
+    insert_base64(&frame, &request.payload)
 }
 
 pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec<u8>>, WireError> {
@@ -113,7 +113,7 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
         caller: caller_jwt.into(),
     });
 
-    let secure = filled(&frame, body);
+    let secure = insert_base64(&frame, body);
     super::wipe(frame);
     Ok(secure)
 }
@@ -153,7 +153,7 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     })
 }
 
-pub(super) fn secure_reply(reply: &Reply, signer: Option<(&SigningKey, &str)>) -> Zeroizing<Vec<u8>> {
+pub(super) fn secure_reply(reply: &Reply, key_and_token: Option<(&SigningKey, &str)>) -> Zeroizing<Vec<u8>> {
     let payload = encode(&reply.payload);
     let message = json::to_secret_bytes(&ReplyMessage {
         protocol: REPLY.into(),
@@ -169,8 +169,10 @@ pub(super) fn secure_reply(reply: &Reply, signer: Option<(&SigningKey, &str)>) -
         protocol: SECURE_REPLY.into(),
         reply: body.as_str().into(),
         hash: reply_hash(&message).into(),
-        signature: signer.and_then(|(key, _)| key.sign(&message).ok()).map(|bytes| STANDARD.encode(bytes)),
-        sender: signer.map(|(_, token)| token.to_owned()),
+        signature: key_and_token
+            .and_then(|(key, _)| key.sign(&message).ok())
+            .map(|bytes| STANDARD.encode(bytes)),
+        sender: key_and_token.map(|(_, token)| token.to_owned()),
     })
 }
 

@@ -199,13 +199,13 @@ impl ServerClaims {
 /// Verifies a server token. `key` must have signed it directly or, if it is the organisation issuer's Ed25519
 /// key, through a chain issuer.
 pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<ServerClaims, TokenError> {
-    // The unverified claims only serve to find the signer's key, whose chain `signer_of` verifies.
+    // The unverified claims only serve to find the signer's key, whose chain `signing_key_of` verifies.
     let issuer: StandardClaims = decode_unverified(jwt)?.read()?;
     if issuer.tcs.is_some() && !issuer.is_chained() {
         return Err(TokenError::Chain(ChainError::NotChained));
     }
 
-    let key = chain::signer_of(&issuer, key, now).map_err(TokenError::Chain)?;
+    let key = chain::signing_key_of(&issuer, key, now).map_err(TokenError::Chain)?;
     let claims = ServerClaims::read(&decode(jwt, &key)?)?;
     check_times(&claims.standard, now)?;
     Ok(claims)
@@ -303,8 +303,8 @@ pub fn issuer_of_client(jwt: &str, candidate: Option<&VerifyKey>) -> Option<[u8;
     let key = named.as_ref().or(candidate)?;
 
     // As of the time of issue, so that an expired token still shows its issuer.
-    let signer = chain::signer_of(&standard, key, WallClock::from_seconds(standard.iat?)).ok()?;
-    match (decode(jwt, &signer), key) {
+    let signing_key = chain::signing_key_of(&standard, key, WallClock::from_seconds(standard.iat?)).ok()?;
+    match (decode(jwt, &signing_key), key) {
         (Ok(_), VerifyKey::Ed25519(key)) => Some(*key),
         _ => None,
     }

@@ -90,11 +90,11 @@ pub fn verify(
     let search = PathSearch::new(intermediates, &roots, usage, now);
     let paths = search.paths(&|issuer| signature::has_signed(issuer, leaf))?;
 
-    let verdicts = paths.iter().map(|path| {
+    let results = paths.iter().map(|path| {
         path.iter().try_for_each(|issuer| NameLimits::of(issuer).check_names_of(leaf))?;
         policies::check(path, Some(leaf))
     });
-    accepted(verdicts).map(drop)
+    accepted(results).map(drop)
 }
 
 fn parse_all(chain: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, ChainRefusal> {
@@ -121,7 +121,7 @@ impl SignerScope {
     /// `chain` begins with the CA. Fails if the broker would refuse everything that it signs.
     pub fn of(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> Result<Self, ChainRefusal> {
         let mut chain = parse_all(chain)?;
-        let signer = chain.first().ok_or(ChainRefusal::Damaged)?.clone();
+        let signing_ca = chain.first().ok_or(ChainRefusal::Damaged)?.clone();
 
         // Roots are not sent with a certificate.
         chain.retain(|one| one.subject().as_raw() != one.issuer().as_raw());
@@ -130,7 +130,7 @@ impl SignerScope {
         let roots: Vec<_> = roots.iter().filter_map(|der| parse(der)).collect();
         // Choria's servers connect to the broker, so in TLS they are clients.
         let search = PathSearch::new(&chain, &roots, CertificateUse::Client, now);
-        let paths = search.paths(&|issuer| paths::is_same_authority(issuer, &signer))?;
+        let paths = search.paths(&|issuer| paths::is_same_authority(issuer, &signing_ca))?;
 
         let paths = paths.iter().map(|path| ScopePath {
             limits: path.iter().copied().map(NameLimits::of).collect(),
@@ -142,8 +142,8 @@ impl SignerScope {
 
     /// Narrows it to certificates that name no policy, such as those that Quartermaster signs.
     pub fn without_policies(self) -> Result<Self, ChainRefusal> {
-        let verdicts = self.paths.into_iter().map(|path| path.without_policy.clone().map(|()| path));
-        Ok(Self { paths: accepted(verdicts)? })
+        let results = self.paths.into_iter().map(|path| path.without_policy.clone().map(|()| path));
+        Ok(Self { paths: accepted(results)? })
     }
 
     /// When its last way to a root ends, in Unix seconds.

@@ -96,12 +96,12 @@ pub(super) fn is_same_authority(one: &X509Certificate<'_>, other: &X509Certifica
 
 /// One good path is enough. Without any, the first refusal is the reason.
 pub(super) fn accepted<T>(
-    verdicts: impl Iterator<Item = Result<T, ChainRefusal>>,
+    results: impl Iterator<Item = Result<T, ChainRefusal>>,
 ) -> Result<Vec<T>, ChainRefusal> {
     let mut good = Vec::new();
     let mut first_refusal = None;
-    for verdict in verdicts {
-        match verdict {
+    for result in results {
+        match result {
             Ok(path) => good.push(path),
             Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
         }

@@ -1,7 +1,7 @@
 //! What a server needs in order to log in with a certificate.
 //!
-//! A helper's reply is judged before it is sent. `doubt` adds a warning. `unfit` adds an error if we know the
-//! network from choria.cfg, our own login, and `unfit_here` only if the server is also sent to our own
+//! A helper's reply is judged before it is sent. `warn` adds a warning. `refuse_if_network_known` adds an error if we know the
+//! network from choria.cfg, our own login, and `refuse_on_own_brokers` only if the server is also sent to our own
 //! brokers. Otherwise both warn.
 
 use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
@@ -20,7 +20,9 @@ impl Judge<'_> {
         let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
         let is_certified = self.gets_certificate();
         if is_certified && folder.is_empty() {
-            return self.unfit("without `ssldir`, the server does not save its certificate".to_owned());
+            return self.refuse_if_network_known(
+                "without `ssldir`, the server does not save its certificate".to_owned(),
+            );
         }
 
         let has_key = is_certified && (csr.is_some() || reply.key.is_some());
@@ -38,7 +40,8 @@ impl Judge<'_> {
                 "without `{}`, the server exits unless Choria was built without TLS",
                 unset.join("`, `")
             );
-            let report = if is_certified { Self::unfit } else { Self::unfit_here };
+            let report =
+                if is_certified { Self::refuse_if_network_known } else { Self::refuse_on_own_brokers };
             return self.report_setting(first, report, problem);
         }
 
@@ -49,7 +52,7 @@ impl Judge<'_> {
                 // The CA may be a file that the machine already has, but the new key and certificate must be
                 // used.
                 (true, false) if name != "ca" => {
-                    self.unfit(format!(
+                    self.refuse_if_network_known(format!(
                         "`{}` must be `{}/{file}`, where the server saves that file",
                         key(name),
                         shown(folder)
@@ -57,12 +60,12 @@ impl Judge<'_> {
                 }
                 // The setting names the usual file, but no certificate will be saved for the new key.
                 (false, true) if csr.is_some() => {
-                    return self.unfit(
+                    return self.refuse_if_network_known(
                         "the server generated a new key, but gets no `certificate`: return one from the helper, \
                          or add the section `certificates` to Quartermaster's configuration".to_owned(),
                     );
                 }
-                _ => self.doubt(format!("the server exits unless `{}` is already on its disk", shown(path))),
+                _ => self.warn(format!("the server exits unless `{}` is already on its disk", shown(path))),
             }
         }
     }
@@ -92,7 +95,7 @@ impl Judge<'_> {
         };
         // Either side may have an intermediate CA where the other has its root.
         if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
-            self.unfit_here(
+            self.refuse_on_own_brokers(
                 "`ca` does not contain the CA that choria.cfg trusts, so the server cannot verify its broker"
                     .to_owned(),
             );
@@ -101,13 +104,15 @@ impl Judge<'_> {
         match verify(&chain, &ours, CertificateUse::Client, now) {
             Ok(()) => return,
             Err(ChainRefusal::UnknownIssuer) => {}
-            Err(refusal) => return self.unfit_here(format!("the broker refuses `certificate`: {refusal}")),
+            Err(refusal) => {
+                return self.refuse_on_own_brokers(format!("the broker refuses `certificate`: {refusal}"));
+            }
         }
 
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
         if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
-            self.unfit_here(
+            self.refuse_on_own_brokers(
                 "the intermediate certificate must follow the server's certificate in `certificate`, \
                 or the broker refuses the connection"
                     .to_owned(),
@@ -115,15 +120,17 @@ impl Judge<'_> {
         } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
             verify(&chain, &sent, CertificateUse::Client, now)
         {
-            self.unfit_here(format!("even a broker that trusts `ca` refuses `certificate`: {refusal}"));
+            self.refuse_on_own_brokers(format!(
+                "even a broker that trusts `ca` refuses `certificate`: {refusal}"
+            ));
         } else if certificate::leads_to(&chain, &sent, now) {
-            self.doubt(
+            self.warn(
                 "`certificate` was not issued by the CA in choria.cfg: make sure that the broker also trusts the \
                  issuing CA"
                     .to_owned(),
             );
         } else {
-            self.unfit_here(
+            self.refuse_on_own_brokers(
                 "the broker refuses `certificate`: it does not chain to the CA in choria.cfg".to_owned(),
             );
         }

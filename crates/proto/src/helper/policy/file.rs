@@ -53,12 +53,12 @@ impl<'a> PolicyLine<'a> {
         let Some(fields) = RULE.as_ref().ok().and_then(|rule| rule.captures(line)) else {
             return Self::Invalid;
         };
-        let [verdict, callers, actions, facts, classes] =
+        let [effect, callers, actions, facts, classes] =
             [1, 2, 3, 4, 5].map(|field| fields.get(field).map_or("", |found| found.as_str()));
         if facts.split(' ').chain(classes.split(' ')).any(is_compound) {
             return Self::Compound;
         }
-        Self::Rule(PolicyRule { allows: verdict == "allow", callers, actions, facts, classes })
+        Self::Rule(PolicyRule { allows: effect == "allow", callers, actions, facts, classes })
     }
 }
 

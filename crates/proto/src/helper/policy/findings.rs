@@ -7,27 +7,27 @@ use super::file::{PolicyLine, PolicyRequest, PolicyRule, allows, pattern_of};
 use super::{ENABLE_DEFAULT, REPROVISION_POLICY};
 use crate::helper::HelperReply;
 
-const MAX_FINDINGS: usize = 5;
+const MAX_WARNINGS: usize = 5;
 /// In characters.
 const MAX_NAME: usize = 80;
 
 /// They quote no line, because a policy may be secret.
 pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
     if reply.leaves_no_rego(|_| true) {
-        let finding = "the server will refuse every request, because it uses `rego_policy` and Choria deletes its Rego \
+        let warning = "the server will refuse every request, because it uses `rego_policy` and Choria deletes its Rego \
                        files: send them in `opa_policies`, or keep them with `action_policies: null`";
-        return vec![finding.to_owned()];
+        return vec![warning.to_owned()];
     }
     if reply.action_policies.is_empty() || !reply.uses_action_policies() {
         return Vec::new();
     }
 
-    let mut findings = Vec::new();
+    let mut warnings = Vec::new();
     let mut admits_operator = false;
     for (file, policy) in &reply.action_policies {
         if *file == reply.default_policy_file() && !reply.enables(ENABLE_DEFAULT) {
             let file = escape_bounded(file, MAX_NAME);
-            findings.push(format!("Choria ignores `{file}`: set `{ENABLE_DEFAULT}` to true"));
+            warnings.push(format!("Choria ignores `{file}`: set `{ENABLE_DEFAULT}` to true"));
             continue;
         }
 
@@ -40,19 +40,19 @@ pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
                 PolicyLine::Rule(rule) => allows_by_rule |= rule.allows && !rule.is_broken(),
                 _ => {}
             }
-            if let Some(mistake) = mistake(&line, text).filter(|_| findings.len() < MAX_FINDINGS) {
-                findings.push(format!("line {number} of `{}` {mistake}", escape_bounded(file, MAX_NAME)));
+            if let Some(mistake) = mistake(&line, text).filter(|_| warnings.len() < MAX_WARNINGS) {
+                warnings.push(format!("line {number} of `{}` {mistake}", escape_bounded(file, MAX_NAME)));
             }
         }
         admits_operator |= file != REPROVISION_POLICY && (allows_by_default || allows_by_rule);
     }
 
     if !admits_operator {
-        let finding = "the action policies allow no operator to send requests, and they replace all existing \
+        let warning = "the action policies allow no operator to send requests, and they replace all existing \
             policies on the server: add a policy for your operators, or send no policies";
-        findings.push(finding.to_owned());
+        warnings.push(warning.to_owned());
     }
-    findings
+    warnings
 }
 
 /// A warning if the action policies certainly refuse every request of all these admins, given by their caller IDs.
