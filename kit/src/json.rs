@@ -263,7 +263,6 @@ fn write<T: Serialize + ?Sized>(out: impl io::Write, value: &T) {
     serde_json::to_writer(out, value).expect("a plain shape always becomes JSON");
 }
 
-/// Counts the bytes written.
 pub(crate) struct Count(pub(crate) usize);
 
 impl io::Write for Count {

@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 const PRIVATE_FILE: u32 = 0o600;
 const PRIVATE_DIRECTORY: u32 = 0o700;
 
-/// Who may use a file or folder. The owners are only set if this user may do that.
+/// Who may use a file or directory. The owners are only set if this user may do that.
 #[derive(Debug, Clone, Copy)]
 pub struct FileAccess {
     /// The permission bits. The umask doesn't apply.
@@ -33,8 +33,8 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     persist(file, path)
 }
 
-/// Like [`replace`], with these permission bits. The temporary file is written in the folder `staging`, which
-/// must be on the same file system.
+/// Like [`replace`], with these permission bits. The temporary file is written in the directory `staging`, which must
+/// be on the same file system.
 pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32, staging: &Path) -> io::Result<()> {
     let mut file = NamedTempFile::new_in(staging)?;
     file.write_all(bytes)?;
@@ -97,7 +97,7 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     sync_parent(to)
 }
 
-/// Renames a file within its folder. Its content must be on disk already.
+/// Renames a file within its directory. Its content must be on disk already.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_parent(to)
@@ -109,8 +109,8 @@ pub fn remove(path: &Path) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Creates a folder and those above it, for their owner only. Those that exist stay as they are, also if
-/// another process creates them at the same time.
+/// Creates a directory and those above it, for their owner only. Those that exist stay as they are, also if another
+/// process creates them at the same time.
 pub fn create_private_folder(directory: &Path) -> io::Result<()> {
     let missing = missing_directories(directory);
     DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(directory)?;
@@ -118,8 +118,8 @@ pub fn create_private_folder(directory: &Path) -> io::Result<()> {
     missing.into_iter().try_for_each(sync_parent)
 }
 
-/// Creates the missing folders above `path`. Each is added to `created`, outermost first, so that the caller
-/// can remove them after an error.
+/// Creates the missing directories above `path`. Each is added to `created`, outermost first, so that the caller can
+/// remove them after an error.
 pub fn create_parents(path: &Path, access: FileAccess, created: &mut Vec<PathBuf>) -> io::Result<()> {
     for directory in missing_directories(parent(path)).into_iter().rev() {
         DirBuilder::new().mode(PRIVATE_DIRECTORY).create(directory)?;
@@ -132,10 +132,10 @@ pub fn create_parents(path: &Path, access: FileAccess, created: &mut Vec<PathBuf
     Ok(())
 }
 
-/// Waits until the creation, renaming or removal of `path` is on disk, by syncing its folder.
+/// Waits until the creation, renaming or removal of `path` is on disk, by syncing its directory.
 ///
-/// A folder that can't be synced at all is not an error: this user may be allowed to write to it but not to
-/// open it, and some file systems don't sync folders.
+/// A directory that can't be synced at all is not an error: this user may be allowed to write to it but not to open
+/// it, and some file systems don't sync directories.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     match File::open(parent(path)).and_then(|directory| directory.sync_all()) {
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => Ok(()),
@@ -143,7 +143,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The folder of `path`. For a bare name, `Path::parent` is empty, which can't be opened.
+/// The directory of `path`. For a bare name, `Path::parent` is empty, which can't be opened.
 fn parent(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

@@ -17,7 +17,6 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The exit code of the process.
     pub const fn code(self) -> u8 {
         match self {
             Self::Success => 0,

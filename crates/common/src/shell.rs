@@ -3,7 +3,6 @@
 //! Existing configurations must keep their meaning, so this follows the Go library that Choria Provisioner uses.
 //! Unlike in the usual crates, `#` doesn't start a comment, and a trailing backslash is an error.
 
-/// Why a command line can't be split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
     /// An unclosed `'`, with its position in characters, starting at 1.

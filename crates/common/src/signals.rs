@@ -3,7 +3,6 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signals that stop a program: SIGINT and SIGTERM.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,

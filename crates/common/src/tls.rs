@@ -17,7 +17,6 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
     Ok(webpki::spki_for_anchor(&anchor))
 }
 
-/// Why a certificate and a private key can't be used together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPairError {
     #[error(

@@ -396,7 +396,7 @@ async fn paused_time_drives_intervals_and_timers() {
 
 #[actix::test]
 async fn an_actor_that_blocks_its_thread_stops_its_siblings() {
-    // This is why every supervised actor and the overseer have their own threads.
+    // This is why every supervised actor and the supervisor have their own threads.
     let arbiter = actix::Arbiter::new();
     let (release, wait) = std::sync::mpsc::channel::<()>();
     let sibling = Idle::start_in_arbiter(&arbiter.handle(), |_| Idle { capacity: None });

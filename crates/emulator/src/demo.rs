@@ -90,8 +90,8 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     let mut run =
         BenchRun { programs: &programs, setting: &setting, other: None, dir: &dir, view: &mut view };
     let outcome = until_interrupted(Box::pin(async {
-        // By default the files come from `quartermaster init`, whose rules decide what servers get. `stage`
-        // writes a test network instead, in which a helper program decides.
+        // By default the files come from `quartermaster init`, whose rules produce the configuration. `stage` writes
+        // a test network instead, with a helper.
         let uses_rules = args.network.is_none() && args.helper.is_none();
         let setup =
             if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };

@@ -28,10 +28,8 @@ pub(crate) use provider::{
 pub(crate) use signing::signed_names;
 pub use signing::signing_requests;
 
-/// The name of a fuzz target and its function.
 pub type Body = (&'static str, fn(&[u8]));
 
-/// All fuzz targets.
 pub const BODIES: [Body; 20] = [
     ("open_request", open_request),
     ("open_reply", open_reply),
@@ -181,9 +179,8 @@ pub fn helper_reply(bytes: &[u8]) {
     }
 }
 
-/// Evidence is an SSH signature among the facts that a server reports (its inventory). Taking it and the
-/// invitation out changes nothing else, and only the key that has signed can come of it. The bytes are also
-/// tried as the signature of evidence that is otherwise right.
+/// Taking the attestation and the invitation out of a server's facts changes nothing else, and only the key that has
+/// signed can be verified. The bytes are also tried as the signature of an attestation that is otherwise right.
 pub fn attestation(bytes: &[u8]) {
     let (Ok(text), Ok(name)) = (std::str::from_utf8(bytes), Identity::parse("web1.example.net")) else {
         return;

@@ -1,4 +1,4 @@
-//! Tests evidence that the real script has made with OpenSSH and OpenSSL.
+//! Tests attestations that the real script has made with OpenSSH and OpenSSL.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::attestation::{

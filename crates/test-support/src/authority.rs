@@ -18,7 +18,6 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates an authority with its own key.
     pub fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);

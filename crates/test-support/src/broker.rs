@@ -16,7 +16,7 @@ use crate::authority::Authority;
 /// Time limit for a nats-server to become ready.
 const READY_LIMIT: Duration = Duration::from_mins(1);
 
-/// Options of the broker. By default it has no TLS and no login, and accepts payloads up to 1 MiB.
+/// Options of the broker. By default it has no TLS and no authentication, and accepts payloads up to 1 MiB.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerOptions {
     tls: Option<Tls>,
@@ -81,7 +81,7 @@ impl BrokerOptions {
         self
     }
 
-    /// Adds a user. With any user, clients can't connect without a login.
+    /// Adds a user. With any user, clients can't connect without credentials.
     #[must_use]
     pub fn user(mut self, name: &str, password: &str) -> Self {
         self.users.push((name.to_owned(), password.to_owned()));
@@ -102,7 +102,7 @@ impl BrokerOptions {
         self
     }
 
-    /// Enables JetStream with its files in this folder, which may have some already.
+    /// Enables JetStream with its files in this directory, which may have some already.
     #[must_use]
     pub fn store(mut self, folder: &Path) -> Self {
         self.store = Some(folder.to_owned());
@@ -132,7 +132,6 @@ impl BrokerOptions {
         self
     }
 
-    /// Starts it.
     pub fn start(self) -> Broker {
         self.start_version(require::nats_server())
     }
@@ -244,7 +243,6 @@ impl Broker {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The URL for clients.
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
     }
@@ -282,7 +280,7 @@ impl Broker {
         self.signal(Signal::HUP);
     }
 
-    /// The folder with the files of JetStream.
+    /// The directory with the files of JetStream.
     pub fn store(&self) -> PathBuf {
         self.options.store_in(self.dir.path())
     }
@@ -308,7 +306,6 @@ impl Broker {
         serde_json::from_str(body).expect("monitoring answers JSON")
     }
 
-    /// Number of connected clients.
     pub fn connections(&self) -> u64 {
         self.monitor("/connz")["num_connections"].as_u64().unwrap()
     }

@@ -13,13 +13,11 @@ use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 pub struct Canaries(Vec<(String, Vec<u8>)>);
 
 impl Canaries {
-    /// Adds a text.
     pub fn text(&mut self, what: &str, text: &str) {
         assert!(text.len() >= 8, "{what} is too short to be told apart");
         self.0.push((what.to_owned(), text.as_bytes().to_vec()));
     }
 
-    /// Adds bytes.
     pub fn bytes(&mut self, what: &str, bytes: &[u8]) {
         self.0.push((what.to_owned(), bytes.to_vec()));
     }

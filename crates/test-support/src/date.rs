@@ -8,7 +8,7 @@ use crate::{repository, require};
 /// 2027-01-05 at 16:00 UTC, just after the newest sample was made, in Unix seconds.
 const DATE: i64 = 1_799_164_800;
 
-/// Builds a library for `LD_PRELOAD` in this folder. It stops the wall clock, except in programs written in Go.
+/// Builds a library for `LD_PRELOAD` in this directory. It stops the wall clock, except in programs written in Go.
 pub fn clock_of_samples(folder: &Path) -> PathBuf {
     clock_at(folder, DATE)
 }

@@ -65,8 +65,8 @@ pub fn nasties() -> Vec<Vec<u8>> {
     nasties
 }
 
-/// Runs a fuzz target over `seeds` and the [`nasties`]. `make fuzz` sets `FUZZ_CORPUS` to the folder that
-/// gets the seeds.
+/// Runs a fuzz target over `seeds` and the [`nasties`]. `make fuzz` sets `FUZZ_CORPUS` to the directory that gets the
+/// seeds.
 pub fn survives(name: &str, body: fn(&[u8]), seeds: &[Vec<u8>]) {
     if let Some(corpus) = std::env::var_os("FUZZ_CORPUS").map(PathBuf::from) {
         fs::create_dir_all(corpus.join(name)).unwrap();

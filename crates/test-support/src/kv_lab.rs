@@ -106,7 +106,6 @@ impl KvLab {
         made["auth"]["client_token"].as_str().unwrap().to_owned()
     }
 
-    /// Revokes a token.
     pub fn revoke(&self, token: &str) {
         self.must("POST", "auth/token/revoke", &json!({ "token": token }));
     }
@@ -136,7 +135,6 @@ impl KvLab {
         made["data"]["secret_id"].as_str().unwrap().to_owned()
     }
 
-    /// Revokes a secret ID.
     pub fn destroy(&self, secret_id: &str) {
         self.must("POST", "auth/approle/role/mesh/secret-id/destroy", &json!({ "secret_id": secret_id }));
     }

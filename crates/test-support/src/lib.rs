@@ -28,7 +28,6 @@ pub mod wait;
 
 use std::path::Path;
 
-/// The root of the repository.
 pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }

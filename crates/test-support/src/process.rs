@@ -26,13 +26,11 @@ impl From<Output> for Ran {
 }
 
 impl Ran {
-    /// Runs a command to its end.
     #[track_caller]
     pub fn of(command: &mut Command) -> Self {
         command.output().unwrap().into()
     }
 
-    /// Asserts the exit code.
     #[track_caller]
     #[expect(clippy::return_self_not_must_use, reason = "the exit code is often all that a test checks")]
     pub fn ended(self, code: i32) -> Self {

@@ -23,7 +23,6 @@ pub fn programs(names: &[&str]) {
     }
 }
 
-/// Requires that the test runs as root.
 pub fn root() {
     let id = Command::new("id").arg("-u").output().unwrap();
     if id.stdout != b"0\n" {

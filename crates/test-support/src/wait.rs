@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 /// Much longer than needed on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much
-/// processor time.
+/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much CPU
+/// time.
 fn pause(waited: Duration) -> Duration {
     (waited / 8).clamp(Duration::from_millis(10), Duration::from_millis(200))
 }

@@ -1,8 +1,8 @@
 //! Computes how long a token for HashiCorp Vault lasts, and when `session.rs` should renew it.
 //!
-//! A *lease* is a token with what Vault last said about its lifetime, so `ttl` always counts from `since`. A timer
-//! in the background renews the token early, and a request only does so if the token is about to expire. A periodic
-//! token can be renewed indefinitely, unless it has an explicit maximum. Other tokens stop at the server's maximum.
+//! A timer in the background renews the token early, and a request only does so if the token is about to expire. A
+//! periodic token can be renewed indefinitely, unless it has an explicit maximum. Other tokens stop at the server's
+//! maximum.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -49,7 +49,6 @@ pub type HttpResponse = (u16, Zeroizing<Vec<u8>>);
 #[error("{0}")]
 pub struct RequestError(pub String);
 
-/// Why a client can't be created.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// The address is invalid, or would send secrets without encryption.

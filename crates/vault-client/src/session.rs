@@ -1,8 +1,6 @@
 //! [`VaultClient`], which authenticates to Vault or OpenBao and keeps its token valid.
 //!
-//! The token comes from a file, or from an `AppRole` login with a role ID and a secret ID. The token's lease has
-//! its remaining lifetime, and the `properties` that the server has reported about it. These are missing if the server
-//! doesn't allow the token to look itself up.
+//! The token comes from a file, or from an `AppRole` login with a role ID and a secret ID.
 //!
 //! `keep_alive` renews a renewable token after a third of its lifetime at the latest. After two thirds, a request
 //! renews it first. The lock on `session` is held during each login and renewal, so concurrent requests wait for

@@ -26,7 +26,6 @@ pub struct UnixAccount {
     groups: Vec<Gid>,
 }
 
-/// Why an account could not be found.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
     #[error("unknown user `{0}`")]

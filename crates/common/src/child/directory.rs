@@ -60,7 +60,7 @@ impl Default for AccountDirectory {
 }
 
 impl AccountDirectory {
-    /// Uses the files `passwd` and `group` of this folder.
+    /// Uses the files `passwd` and `group` of this directory.
     pub fn in_folder(etc: &Path) -> Self {
         Self { etc: etc.to_owned(), getent: "getent".to_owned(), timeout: TIMEOUT }
     }

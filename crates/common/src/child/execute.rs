@@ -37,7 +37,6 @@ pub struct Execution {
     pub stderr: Vec<String>,
 }
 
-/// How a run ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunEnding {
     /// The process exited by itself. Its exit status and output tell whether it succeeded.
@@ -123,7 +122,6 @@ pub async fn execute(
     Ok(Execution { ending, status, stdout, stderr: lines.finish(&mut log) })
 }
 
-/// A running process and its three pipes.
 struct ProcessRun<'a, S> {
     leader: &'a GroupLeader,
     limits: &'a RunLimits,

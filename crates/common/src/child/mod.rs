@@ -55,8 +55,8 @@ impl fmt::Debug for Launch {
     }
 }
 
-/// Variables that contain or point to our own secrets, and those that systemd uses to communicate with us.
-/// The site's programs that we run, helpers and providers, never get them.
+/// Variables that contain or point to our own secrets, and those that systemd uses to communicate with us. Helpers
+/// and providers never get them.
 pub const WITHHELD_VARIABLES: [&str; 9] = [
     "QUARTERMASTER_*",
     "QM_*",

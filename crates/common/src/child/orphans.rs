@@ -69,7 +69,6 @@ impl OwnProcess {
 struct OrphanState {
     /// The number of the next run.
     next: u64,
-    /// The runs that are not over.
     active: BTreeSet<u64>,
     /// The pids of the registered children.
     own: HashSet<i32>,
@@ -113,7 +112,6 @@ impl Orphans {
         Ok(Self { _thread: Some(thread), ..this })
     }
 
-    /// Registers a new run.
     pub fn begin(&self) -> RunMark {
         let mut state = self.registry.lock();
         let run = state.next;

@@ -33,7 +33,7 @@ impl Out {
         self.bytes(text.as_bytes());
     }
 
-    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would obey,
+    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would interpret,
     /// such as U+009B and U+202E, are written as JSON's escapes.
     pub fn escaped(&mut self, text: &str) {
         let mut safe = String::with_capacity(text.len());

@@ -20,7 +20,6 @@ use crate::init::if_first_process;
 use crate::telemetry;
 use crate::telemetry::{LogConfig, LogFormat, LogLevel, LogTarget};
 
-/// A program, defined by its commands.
 pub trait Program: Subcommand {
     const NAME: &'static str;
     /// A one-sentence description for the help.

@@ -16,7 +16,7 @@ const RED: &str = "1;31";
 const GREEN: &str = "1;32";
 const YELLOW: &str = "1;33";
 const CYAN: &str = "36";
-/// If examples would be narrower beside the remedies, those get lines of their own.
+/// If examples would be narrower beside the fixes, those get lines of their own.
 const MIN_EXAMPLE: usize = 45;
 /// If examples would be narrower beside the labels, they get lines of their own too.
 const MIN_CUT_EXAMPLE: usize = 30;
@@ -68,7 +68,7 @@ impl Terminal {
     }
 }
 
-/// The sign before a verdict.
+/// The sign before a headline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
     Bad,
@@ -114,7 +114,7 @@ pub struct Screen {
     pub headline: String,
     /// Whose status this is.
     pub context: String,
-    /// What is wrong with the whole, each with its remedy. The text is empty if the verdict has said it.
+    /// Problems of the whole deployment, each with its fix. The text is empty if the headline has said it.
     pub troubles: Vec<(String, String)>,
     /// Lines with totals, shown above the table of problems.
     pub counts: Vec<String>,
@@ -135,7 +135,7 @@ fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
 }
 
 impl Screen {
-    /// Remedies are never cut, and their commands can be pasted as they are shown.
+    /// Fixes are never cut, and their commands can be pasted as they are shown.
     pub fn render(&self, terminal: Terminal) -> String {
         self.render_with(if self.is_good { Mark::Good } else { Mark::Bad }, terminal)
     }
@@ -177,7 +177,7 @@ impl Screen {
         let headline = format!("{} {}", mark.sign(), wrapped(&safe(&self.headline), 2, terminal));
         let context = wrapped(&safe(&self.context), 2, terminal);
 
-        // The context is aligned to the right of the verdict, or goes below it if they would come too close.
+        // The context is aligned to the right of the headline, or goes below it if they would come too close.
         let gap = terminal
             .width
             .min(110)
@@ -227,8 +227,8 @@ impl Screen {
         };
         let rows: Vec<_> = [head].into_iter().chain(self.problems.iter().map(cells)).collect();
 
-        // The widths of the columns. The first three and their gaps are fixed, and examples get the rest.
-        // `beside` is what remains for them if the remedies fit on the same line.
+        // The widths of the columns. The first three and their gaps are fixed, and examples get the rest. `beside` is
+        // what remains for them if the fixes fit on the same line.
         let [counts, firsts, seconds, examples, fixes] = [0, 1, 2, 3, 4].map(|at| {
             rows.iter().filter_map(|row| row.get(at)).map(|cell| width_of(cell)).max().unwrap_or(0)
         });

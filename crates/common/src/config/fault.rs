@@ -27,9 +27,9 @@ pub enum FaultKind {
     /// In the text of a configuration file.
     #[default]
     Config,
-    /// In something that the configuration names, such as a key, a token, the helper or a folder.
+    /// In something that the configuration names, such as a key, a token, the helper or a directory.
     Files,
-    /// In the connection or the login to the broker.
+    /// In the connection or authentication to the broker.
     Broker,
 }
 
@@ -56,9 +56,7 @@ pub struct TextPosition {
 pub struct Fault {
     pub severity: Severity,
     pub kind: FaultKind,
-    /// The file that contains the problem, if known.
     pub file: Option<PathBuf>,
-    /// The position in the file, if known.
     #[serde(flatten)]
     pub place: Option<TextPosition>,
     /// The path of the key, such as `features.pki`.
@@ -127,7 +125,6 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Creates an empty list for these two files.
     pub fn of(schema: ConfigSchema, yaml: &Path, choria: &Path) -> Self {
         Self {
             files: Box::new(ConfigFiles {
@@ -164,7 +161,6 @@ impl Faults {
         self.mask(&file, place);
     }
 
-    /// Records the position of a key of the YAML file.
     pub(super) fn locate(&mut self, key: &str, place: TextPosition) {
         let file = self.files.yaml.clone();
         self.add_place(key, &file, place);
@@ -316,7 +312,6 @@ impl Faults {
         self.list.iter().filter(|fault| fault.severity == Severity::Error)
     }
 
-    /// True if there are no errors.
     pub fn may_start(&self) -> bool {
         self.errors().next().is_none()
     }

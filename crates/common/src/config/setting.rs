@@ -5,8 +5,7 @@
 //! definition: reading the file, the view without secrets (`quartermaster config`), the default file and the
 //! reference.
 //!
-//! Files of the Choria Provisioner, the Go program that Quartermaster replaces, must keep their meaning. So
-//! keys ignore case, and may be repeated.
+//! Files of Choria Provisioner must keep their meaning. So keys ignore case, and may be repeated.
 
 use std::ops::RangeBounds;
 
@@ -37,11 +36,10 @@ pub trait SettingType: Sized {
     fn keys(_path: &str, _keys: &mut Vec<KeyDefinition>) {}
 }
 
-/// The definition of a key.
 #[derive(Debug, Clone)]
 pub struct KeyDefinition {
-    /// The full path, such as `retry.first`. A name that the site chooses is `NAME`, and positions in lists
-    /// are left out.
+    /// The full path, such as `retry.first`. A name that the user chooses is `NAME`, and positions in lists are left
+    /// out.
     pub path: String,
     pub description: String,
     /// The type; empty for a map with keys of its own.
@@ -473,7 +471,6 @@ pub fn text(key: &str, node: YamlNode, faults: &mut Faults) -> Option<String> {
     }
 }
 
-/// Reports a value of the wrong type.
 pub(crate) fn wrong<T>(
     key: &str,
     value: &YamlValue,

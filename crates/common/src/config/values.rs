@@ -1,9 +1,7 @@
 //! Reads and shows the basic types of values in the YAML configuration.
 //!
-//! `KIND` is a type's name in the reference of all keys, and is empty for a section. `read` returns `None` if
-//! the default applies. It reports problems to `Faults`, which also keeps the position of each key, and a
-//! copy of the file to quote from. A secret is hidden in that copy before its value is checked, so that no
-//! report quotes it.
+//! `Faults` keeps a copy of the file to quote from. A secret is hidden in that copy before its value is checked, so
+//! that no report quotes it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -225,7 +223,7 @@ impl<T: SettingType> SettingType for Vec<T> {
     }
 }
 
-/// A map whose keys are names that the site chooses.
+/// A map whose keys are names that the user chooses.
 impl<T: SettingType> SettingType for BTreeMap<String, T> {
     const KIND: &'static str = "map";
 

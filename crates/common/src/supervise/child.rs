@@ -1,5 +1,4 @@
-//! How a child is started and when it is restarted. A child is an actor, or a task: background work that
-//! answers no messages.
+//! How a child is started and when it is restarted.
 //!
 //! A child has at most one current instance, which others reach through its slot. Each start abandons the
 //! previous one first. A thread can't be killed, so to *abandon* an instance means to take it out of the slot
@@ -17,7 +16,6 @@ use super::{ExitNotice, Liveness, Ping, Slot, Stop};
 use crate::backoff::Backoff;
 use crate::threads::ActorThread;
 
-/// The result of a ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PingOutcome {
     /// It answered and makes progress.
@@ -42,7 +40,6 @@ pub trait SupervisedChild: Send {
     fn ping(&self, limit: Duration) -> Option<BoxFuture<'static, PingOutcome>>;
     /// Asks the child to stop. The exit notice follows.
     fn ask_to_stop(&self);
-    /// Abandons the current instance, if any.
     fn abandon(&mut self);
 }
 
@@ -152,7 +149,6 @@ where
 pub struct RestartPolicy {
     /// The first delay.
     pub first: Duration,
-    /// The longest delay.
     pub cap: Duration,
     /// After a stable run, restart without a delay. Only further restarts are delayed.
     pub at_once: bool,

@@ -1,7 +1,7 @@
-//! The handle of the overseer, and the state of all children that it publishes for the status page and the
-//! health checks.
+//! The handle of the supervisor, and the state of all children that it publishes for the status page and the health
+//! checks.
 //!
-//! Reading that state never waits for the overseer, so it also works while the overseer is stuck.
+//! Reading that state never waits for the supervisor, so it also works while the supervisor is stuck.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{ChildId, ExitCause, Heartbeat, StopAll, Supervisor};
 
-/// The process can't continue without its overseer.
+/// The process can't continue without its supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the internal supervisor has stopped")]
 pub struct SupervisorEnded;
@@ -23,44 +23,41 @@ pub struct SupervisorHandle {
 }
 
 impl SupervisorHandle {
-    /// The last published state of all children. Never waits for the overseer.
+    /// The last published state of all children. Never waits for the supervisor.
     pub fn snapshot(&self) -> SupervisionSnapshot {
         self.snapshot.borrow().clone()
     }
 
-    /// Subscribes to changes of the published state.
     pub fn subscribe(&self) -> watch::Receiver<SupervisionSnapshot> {
         self.snapshot.clone()
     }
 
-    /// The heartbeat of the overseer, for the watchdog and the health check.
     pub fn heartbeat(&self) -> Heartbeat {
         self.heartbeat.clone()
     }
 
-    /// Waits until the overseer has ended, after a panic or [`SupervisorHandle::stop`].
+    /// Waits until the supervisor has ended, after a panic or [`SupervisorHandle::stop`].
     pub async fn ended(&self) -> SupervisorEnded {
         let mut changes = self.snapshot.clone();
 
-        // The overseer has the only sender, so the channel closes when it ends.
+        // The supervisor has the only sender, so the channel closes when it ends.
         while changes.changed().await.is_ok() {}
         SupervisorEnded
     }
 
-    /// Stops all children, the last started first. A child that takes longer than `each` is abandoned.
-    /// Returns the names of the abandoned children, or `None` if the overseer was already gone.
+    /// Stops all children, the last started first. A child that takes longer than `each` is abandoned. Returns the
+    /// names of the abandoned children, or `None` if the supervisor was already gone.
     pub async fn stop(&self, each: Duration) -> Option<Vec<&'static str>> {
         self.addr.send(StopAll { each }).await.ok()
     }
 
-    /// Makes the overseer itself end in the given way.
+    /// Makes the supervisor itself end in the given way.
     #[cfg(feature = "testing")]
     pub fn force(&self, ending: super::Ending) {
         self.addr.do_send(super::Force(ending));
     }
 }
 
-/// The state of a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildState {
     /// Started, but no ping was answered yet.
@@ -88,7 +85,6 @@ impl ChildState {
     }
 }
 
-/// The published state of one child.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChildSnapshot {
     /// Its name and the number of its last instance.

@@ -1,18 +1,15 @@
 //! Supervision of actors: ownership, restarts and monitoring.
 //!
-//! Every actor has one owner, which holds its factory and its [`RestartPolicy`] ([`ChildSpec`]). Everybody
-//! else holds a [`Slot`], which stays valid when the actor is restarted. Each child has a field of type
-//! [`ExitNotice`] that reports its end, even after a panic. A child that no longer answers a [`Ping`] is
-//! replaced. The [`Supervisor`] owns the top-level actors of the process, and a [`Watchdog`] thread monitors
-//! the overseer.
+//! Every actor has one owner, which holds its factory and its [`RestartPolicy`] ([`ChildSpec`]). Everybody else holds
+//! a [`Slot`], which stays valid when the actor is restarted. Each child has a field of type [`ExitNotice`] that
+//! reports its end, even after a panic. A child that no longer answers a [`Ping`] is replaced. The [`Supervisor`]
+//! owns the top-level actors of the process, and a [`Watchdog`] thread monitors the supervisor.
 //!
 //! Background work that answers no messages is a [`task()`]: an async function with a name and a restart
 //! policy.
 //!
-//! An *instance* is one run of a child, numbered by its `generation`. Only the first report of the end of the
-//! latest instance counts, because one that was abandoned still sends its exit notice later. A child *below*
-//! another starts after that one and ends with it, and is `OwnerDown` in between. A `Retired` child was
-//! stopped for good.
+//! Each run of a child has a `generation`. Only the first report of the end of the latest one counts, because a run
+//! that was abandoned still sends its exit notice later.
 
 mod child;
 #[cfg(feature = "testing")]
@@ -48,13 +45,12 @@ use crate::threads::ActorThread;
 /// A run of at least this length resets the backoff.
 const STABLE_RUN: Duration = Duration::from_mins(1);
 
-/// Called once for each ended child, on the overseer's thread; must not block.
+/// Called once for each ended child, on the supervisor's thread; must not block.
 pub type Observer = Arc<dyn Fn(&ActorEnding) + Send + Sync>;
 
-/// Settings for monitoring children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SupervisorSettings {
-    /// Interval between pings of a child, and between heartbeats of the overseer.
+    /// Interval between pings of a child, and between heartbeats of the supervisor.
     pub ping_every: Duration,
     /// A child that doesn't answer a ping for this long counts as stuck.
     pub stuck_after: Duration,
@@ -81,7 +77,7 @@ pub struct Supervisor {
     stopping: bool,
 }
 
-/// A child, and what the overseer knows of it.
+/// A child, and what the supervisor knows of it.
 struct MonitoredChild {
     spec: Box<dyn SupervisedChild>,
     status: ChildSnapshot,
@@ -153,8 +149,7 @@ impl MonitoredChild {
 }
 
 impl Supervisor {
-    /// Starts an overseer on a new thread of the current actix system. It starts the children in the given
-    /// order.
+    /// Starts a supervisor on a new thread of the current actix system. It starts the children in the given order.
     pub fn launch(
         settings: SupervisorSettings,
         children: Vec<Box<dyn SupervisedChild>>,
@@ -350,7 +345,7 @@ impl Handler<ChildExited> for Supervisor {
     }
 }
 
-/// Asks the overseer to stop all children, the last started first.
+/// Asks the supervisor to stop all children, the last started first.
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "Vec<&'static str>")]
 struct StopAll {

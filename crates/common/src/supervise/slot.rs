@@ -9,10 +9,8 @@ use actix::{Actor, Addr, Handler, Message};
 use quartermaster_kit::time::rounded;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-/// Why a message was not delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SendRefused {
-    /// The mailbox is full.
     #[error("the queue of the internal component {slot} is full")]
     Full { slot: &'static str },
     /// The actor isn't running.
@@ -20,7 +18,6 @@ pub enum SendRefused {
     Down { slot: &'static str },
 }
 
-/// Why a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// Too many requests are waiting. This one was not sent.
@@ -82,7 +79,6 @@ impl<A: Actor> Slot<A> {
         self.addr.send_replace(None);
     }
 
-    /// The address of the actor if it is running.
     pub fn addr(&self) -> Option<Addr<A>> {
         self.addr.borrow().as_ref().filter(|addr| addr.connected()).cloned()
     }

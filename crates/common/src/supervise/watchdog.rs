@@ -1,6 +1,6 @@
-//! A plain thread that ends the process if the overseer makes no progress.
+//! A plain thread that ends the process if the supervisor makes no progress.
 //!
-//! Nothing in the process can restart the overseer, so that is left to the service manager.
+//! Nothing in the process can restart the supervisor, so that is left to the service manager.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use tokio::time::Instant;
 
-/// The heartbeat of the overseer. Can be read from any thread without waiting.
+/// The heartbeat of the supervisor. Can be read from any thread without waiting.
 #[derive(Debug, Clone)]
 pub struct Heartbeat {
     created: Instant,

@@ -48,7 +48,6 @@ pub enum TelemetryError {
     Traces(#[source] opentelemetry_otlp::ExporterBuildError),
 }
 
-/// A handle of the process's logging.
 #[derive(Debug, Clone)]
 pub struct Telemetry {
     file: Option<Arc<LogFile>>,

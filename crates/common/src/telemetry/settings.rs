@@ -10,7 +10,6 @@ pub struct LogConfig {
     pub level: LogLevel,
 }
 
-/// Where the log is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogTarget {
     Stdout,

@@ -1,6 +1,7 @@
 //! `bench --admission`: runs in which the provisioner checks which machine gets which name.
 //!
-//! Each emulated machine then shows an invitation, and evidence for the key that its server has just made.
+//! Each emulated machine then shows an invitation, and a host key attestation for the key that its server has just
+//! made.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const INVITATION: &str = "invitation.json";
 const INVITE_TRIES: usize = 50;
 
 impl BenchRun<'_> {
-    /// How long a machine takes to write its evidence. `None` without admission, which includes the runs of
+    /// How long a machine takes to write its attestation. `None` without admission, which includes the runs of
     /// another provisioner (`other`), since that lacks the feature.
     fn attestation(&self) -> Option<Duration> {
         self.setting.admission.filter(|_| self.other.is_none())
@@ -58,7 +59,7 @@ impl BenchRun<'_> {
         }
     }
 
-    /// Adds the options for evidence and invitation to the command that starts the emulated servers.
+    /// Adds the options for attestation and invitation to the command that starts the emulated servers.
     pub(super) fn show_attestation(&self, fleet: &mut Command) {
         if let Some(delay) = self.attestation() {
             fleet

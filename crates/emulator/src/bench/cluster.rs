@@ -38,8 +38,8 @@ impl BenchRun<'_> {
                 .and_then(|text| std::fs::write(&choria, text))
                 .and_then(|()| std::fs::copy(&network.config, &config))
                 .map_err(StageError::setup("the configuration"))?;
-            // Each instance needs a port and a state folder of its own. The configuration that
-            // `quartermaster init` writes has both `listen` and `state_dir`.
+            // Each instance needs a port and a state directory of its own. The configuration that `quartermaster
+            // init` writes has both `listen` and `state_dir`.
             set_key(&config, "listen", &serde_json::Value::Null)?;
             set_key(&config, "monitor_port", &port.into())?;
             if self.setting.state || self.setting.network == "init" {

@@ -29,7 +29,6 @@ impl Consumption {
 /// Response times of repeated requests, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct ResponseTimes {
-    /// Number of requests.
     pub(crate) count: usize,
     pub(crate) p50_ms: f64,
     pub(crate) max_ms: f64,
@@ -54,18 +53,17 @@ impl ResponseTimes {
 /// The figures of one run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct RunFigures {
-    /// Servers in the fleet.
     pub(crate) servers: u64,
     /// Servers that came back in normal mode.
     pub(crate) provisioned: u64,
     /// `configure` calls to servers that were already configured.
     pub(crate) duplicate_configures: u64,
-    /// Failed cycles; each is retried later.
+    /// Failed attempts; each is retried later.
     pub(crate) failures: u64,
     /// Servers whose restart the provisioner has seen.
     pub(crate) confirmed: u64,
     pub(crate) helper_runs: u64,
-    /// Median time of a server's cycle, from its first provisioning request to its restart request.
+    /// Median time of a provisioning attempt, from its first request to the restart request.
     #[serde(rename = "median_cycle_ms")]
     pub(crate) median_attempt_ms: Option<u64>,
     /// Seconds from the first announcement (with `--announce discovery`: the first request) to the last
@@ -90,11 +88,10 @@ pub(crate) struct RunFigures {
     /// The size of these messages, in kB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delivered_kb_per_server: Option<f64>,
-    /// Latencies by step.
     pub(crate) steps: BTreeMap<String, Latency>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) helper_wait: Option<Latency>,
-    /// How long servers waited in the queue before their cycle began.
+    /// How long servers waited in the queue before their attempt began.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) queue_wait: Option<Latency>,
     /// The highest number of queued hosts seen.
@@ -123,7 +120,7 @@ impl RunFigures {
         self.provisioned == self.servers
     }
 
-    /// The processor time of the provisioner and its helpers, in seconds.
+    /// The CPU time of the provisioner and its helpers, in seconds.
     pub(crate) fn cpu_s(&self) -> f64 {
         self.provisioner.cpu_s + self.helpers_cpu_s
     }

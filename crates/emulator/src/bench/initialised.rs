@@ -1,8 +1,8 @@
-//! Benchmark runs with the keys and configuration that `quartermaster init` writes for a new site.
-//! nats-server stands in for the Choria broker.
+//! Benchmark runs with the keys and configuration that `quartermaster init` writes for a new deployment. nats-server
+//! stands in for the Choria broker.
 //!
-//! In such a site, rules decide what servers get, and the login `fleet` confirms them after their restart. A
-//! run can use a helper instead of the rules. `other` is another provisioner, for comparison.
+//! Rules produce the configuration, unless the run asks for a helper, and the fleet connection confirms servers after
+//! their restart.
 
 use std::path::Path;
 
@@ -18,10 +18,10 @@ use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::program;
 use crate::stage::{StageError, free_port, start_broker};
 
-/// The limit of staging grows no further than this, the default of `staging.max_unconfirmed`.
+/// The canary limit grows no further than this, the default of `staging.max_unconfirmed`.
 const HIGHEST_LIMIT: usize = 2000;
-/// Both helpers read the folder of the server's key from their input, and print the reply with it in the
-/// place of `@`.
+/// Both helpers read the directory of the server's key from their input, and print the reply with it in the place of
+/// `@`.
 const PYTHON: &str = r#"#!/usr/bin/env python3
 import json, sys
 folder = json.load(sys.stdin)["ed25519_pubkey"]["directory"]
@@ -39,12 +39,13 @@ impl BenchRun<'_> {
         let (port, monitor) = (free_port()?, free_port()?);
         let others = (1..self.setting.brokers).map(|_| free_port());
         let ports = std::iter::once(Ok(port)).chain(others).collect::<Result<Vec<_>, _>>()?;
-        // A folder that is kept may have the network of an earlier run.
+        // A directory that is kept may have the network of an earlier run.
         let dir = (1..u16::MAX)
             .map(|number| self.dir.join(format!("network{number}")))
             .find(|dir| !dir.exists())
             .unwrap_or_default();
-        // An older build must write its own configuration. A stand-in for the provisioner may have no `init`.
+        // An older build must write its own configuration. Another program in the provisioner's place may have no
+        // `init`.
         let mut init = if self.programs.has_init {
             Command::new(&self.programs.provisioner)
         } else {
@@ -153,7 +154,7 @@ impl BenchRun<'_> {
             ]);
         }
         if setting.staging != StagingMode::Fleet {
-            // `renewal` and `duplicates` need the login `fleet`, so they are removed with it.
+            // `renewal` and `duplicates` need the fleet connection, so they are removed with it.
             changes.extend(["fleet", "renewal", "duplicates"].map(|key| (key, Value::Null)));
         }
         changes.extend((setting.staging == StagingMode::Off).then(|| ("staging", json!({"enabled": false}))));
@@ -164,8 +165,8 @@ impl BenchRun<'_> {
         changes.iter().try_for_each(|(key, value)| set_key(config, key, value))
     }
 
-    /// With `--proven`: provisions servers until staging has raised its limit, so that the measurement
-    /// doesn't include its slow start. They keep running, or staging would count them as failures.
+    /// With `--proven`: provisions servers until the canary rollout has raised its limit, so that the measurement
+    /// doesn't include its slow start. They keep running, or the rollout would count them as failures.
     pub(super) async fn raise_canary_limit(
         &self,
         network: &NetworkFiles,

@@ -4,7 +4,7 @@
 //! subtracted. In a run that measures discovery, the servers start before the provisioner, so that it misses
 //! their startup events. Such a run has no warm-up, and is timed from the first request.
 //!
-//! Options that only Quartermaster has are skipped when another provisioner (`other`) is measured.
+//! Options that only Quartermaster has are skipped when another provisioner is measured.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,6 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 /// Added to the helper's own delay.
 pub(super) const HELPER_MARGIN: Duration = Duration::from_secs(30);
 
-/// The programs of a measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct BenchPrograms {
     /// The provisioner is a build of Quartermaster, and runs `init` itself.
@@ -58,7 +57,7 @@ pub(crate) struct Children {
     pub(super) fleet: Option<ChildProcess>,
     /// With `--lone`: one server that starts after all others, to measure how long it waits.
     lone: Option<ChildProcess>,
-    /// The servers that were provisioned first: as a warm-up, or to raise the limit of staging.
+    /// The servers that were provisioned first: as a warm-up, or to raise the canary limit.
     pub(super) earlier: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
@@ -91,7 +90,7 @@ impl Children {
         Err(StageError::Ended { how, log: log.unwrap_or_default() })
     }
 
-    /// The processor time of all instances and their helpers so far.
+    /// The CPU time of all instances and their helpers so far.
     pub(super) fn cpu_time(&self) -> Duration {
         let [instances, _] = self.usage();
         instances.cpu + instances.children_cpu
@@ -115,9 +114,7 @@ impl Children {
 /// The network of a run and its ports.
 pub(crate) struct BenchNetwork {
     pub(crate) network: NetworkFiles,
-    /// Port of the provisioner's metrics.
     pub(crate) monitor: u16,
-    /// Port of the broker.
     pub(crate) port: u16,
 }
 
@@ -307,7 +304,7 @@ impl BenchRun<'_> {
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
         Samples::wait(provisioner, *monitor).await?;
         let peers = self.start_peers(setup, children).await?;
-        // The probe also times `status` requests, which only Quartermaster answers. It has no login, which
+        // The probe also times `status` requests, which only Quartermaster answers. It has no credentials, which
         // other brokers require. The requests would make a first provisioning look more costly than a renewal.
         let skips_status = self.renews() || self.setting.skips_status;
         let has_control = self.other.is_none() && self.programs.broker.is_none() && !skips_status;

@@ -229,8 +229,8 @@ impl BenchRunner<'_> {
     fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
         let setting = self.args.setting.clone();
         // With discovery, the warm-up servers would be found together with the measured ones. With the fleet
-        // login, they would be the few servers that staging tries first, and exit before they are pinged.
-        // `--proven` provisions other servers first anyway.
+        // connection, they would be the few servers that the canary rollout tries first, and exit before they are
+        // pinged. `--proven` provisions other servers first anyway.
         let warm_up = if setting.discovered() || setting.proven || staging == StagingMode::Fleet {
             0
         } else {

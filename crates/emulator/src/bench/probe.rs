@@ -20,7 +20,6 @@ const CONNECT: Duration = Duration::from_secs(2);
 /// The control request that is measured: the status, which operators use most.
 const STATUS_SUBJECT: &str = "quartermaster.status";
 
-/// Sends requests repeatedly and records their response times.
 pub(super) struct Probe {
     port: u16,
     /// The ports of the other instances, whose samples are added.

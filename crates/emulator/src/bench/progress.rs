@@ -37,8 +37,8 @@ pub(super) fn logged_progress(fleet: &ChildProcess) -> ProgressLine {
     lines.iter().rev().find_map(|line| serde_json::from_str(line).ok()).unwrap_or_default()
 }
 
-/// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first
-/// lost server decides, because staging then holds the others back.
+/// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first lost
+/// server decides, because the canary rollout then holds the others back.
 pub(super) fn why_never_in_service(
     ProgressLine { totals, defect, .. }: &ProgressLine,
     failures: u64,

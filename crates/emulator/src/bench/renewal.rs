@@ -1,7 +1,7 @@
-//! `--renew`: calls the servers of a run back after they are provisioned, first one and then all.
+//! `--renew`: reprovisions the servers of a run, first one and then all.
 //!
-//! A provisioner with `renewal.ask_servers` asks each server that has come into service whether it would obey
-//! a call. Each part of the measurement waits for these questions, so that none counts for the next.
+//! With `renewal.ask_servers`, each server that has come into service gets an authorization check. Each part of the
+//! measurement waits for these checks, so that none counts for the next.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::progress::FleetOutput;
 use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::stage::StageError;
 
-/// The highest `renewal.rate`, in servers a minute.
+/// The highest `renewal.rate`, in servers per minute.
 const RATE: u32 = 6000;
 /// A failure limit that leaves room for all servers that are in progress at that rate.
 const MAX_FAILURES: u32 = 2000;
@@ -29,9 +29,9 @@ pub(crate) struct RenewalFigures {
     pub(crate) own_delay_s: f64,
     /// How long `reprovision --wait` took for all servers.
     pub(crate) all_s: f64,
-    /// The processor time of the instances and their helpers for all servers.
+    /// The CPU time of the instances and their helpers for all servers.
     pub(crate) cpu_s: f64,
-    /// From the end of a server's process until it serves again.
+    /// From the end of a server's process until it is back in service.
     pub(crate) median_outage_s: f64,
     pub(crate) longest_outage_s: f64,
 }
@@ -101,7 +101,8 @@ impl BenchRun<'_> {
         })
     }
 
-    /// Waits until the servers have been configured this often, serve again, and have been asked.
+    /// Waits until the servers have been configured this often, are back in service, and have had their authorization
+    /// checks.
     async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), StageError> {
         let is_done = |ProgressLine { totals, times, .. }: &ProgressLine| {
             let are_checked = self.setting.skips_authorization_checks || times.asked >= count;

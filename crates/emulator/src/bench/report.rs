@@ -13,7 +13,6 @@ use super::measure::BenchPrograms;
 use super::probe::Latency;
 use super::{BenchSetting, StagingMode};
 
-/// The machine the measurement ran on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct MachineInfo {
     /// Model name of the CPU.
@@ -27,7 +26,6 @@ pub(super) struct MachineInfo {
 }
 
 impl MachineInfo {
-    /// Describes this machine now.
     pub(super) fn here() -> Self {
         let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
         let kernel = rustix::system::uname();
@@ -93,20 +91,17 @@ fn version_of(program: &Path) -> String {
     if first.contains(&name) { first } else { format!("{name} {first}").trim_end().to_owned() }
 }
 
-/// All results of one fleet size.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct BenchReport {
     pub(super) machine: MachineInfo,
     pub(super) versions: Versions,
     pub(super) setting: BenchSetting,
-    /// Figures of each run of Quartermaster.
     pub(super) runs: Vec<RunFigures>,
     pub(super) summary: Vec<Summary>,
     /// The runs in the further modes of `--staging`. They show what it costs to limit how many servers are
     /// changed at once.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) staging: Vec<StagingRuns>,
-    /// Figures of each run of the other provisioner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) against: Vec<RunFigures>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -1,8 +1,5 @@
-//! `bench --helper rules` in a test network: rules decide what servers get, instead of a helper. Another
+//! `bench --helper rules` in a test network: rules produce the configuration, instead of a helper. Another
 //! provisioner has no rules, and gets an example helper that does the same work.
-//!
-//! The kind of network says how servers log in: with certificates (`x509`), with signed tokens (`issuer`), or
-//! without a check (`plain`).
 
 use std::path::PathBuf;
 

@@ -66,11 +66,9 @@ pub(super) struct Soak {
     /// Waves that were not completely provisioned in time.
     pub(super) unfinished: u64,
     pub(super) provisioned: u64,
-    /// The provisioner's memory.
     pub(super) memory_kib: Trend,
     /// The provisioner's open descriptors, including the pipes of helpers.
     pub(super) descriptors: Trend,
-    /// The provisioner's threads.
     pub(super) threads: Trend,
     /// None of the three has grown.
     pub(super) flat: bool,
@@ -116,7 +114,6 @@ fn grown_resources(memory_kib: Trend, descriptors: Trend, threads: Trend) -> Vec
     grown
 }
 
-/// Samples of the provisioner's resource usage.
 #[derive(Default)]
 struct ResourceSamples {
     memory: Vec<f64>,

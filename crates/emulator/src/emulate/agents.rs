@@ -273,7 +273,7 @@ fn gen25519(server: &mut EmulatedServer, nonce: &str, now: WallClock) -> String 
     let key = SigningKey::from_bytes(&seed);
     server.disk.server_jwt = None;
     server.disk.seed = Some(seed);
-    // With `schedule_attestation`, the machine soon shows evidence in its facts that ties the new key to its host key.
+    // The machine's host key soon signs the new key.
     server.schedule_attestation(|| Some(FreshKey::of_ed25519(key.verifying_key().as_bytes())), now);
     let public = hex::encode(key.verifying_key().to_bytes());
     let signature = hex::encode(key.sign(nonce.as_bytes()).to_bytes());
@@ -514,7 +514,7 @@ fn check_token(server: &EmulatedServer, jwt: &str, now: WallClock) -> Result<(),
     };
     let claims = claims.map_err(|error| causes(&error))?;
     let own = server.disk.seed.map(|seed| ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key());
-    // In such a network, brokers only trust one key, the issuer. A token's `tcs` must lead back to it.
+    // In an issuer network, brokers only trust one key, the issuer. A token's `tcs` must lead back to it.
     let is_issuer =
         network.generation() == Generation::V2 && matches!(network.server_key, Some(VerifyKey::Ed25519(_)));
     if claims.identity != server.identity.as_str() {

@@ -16,14 +16,14 @@ use super::network::seeded;
 use super::server::{EmulatedServer, after};
 
 impl EmulatedServer {
-    /// Notes the key that the server has just made, and when its evidence will appear: the real script takes
-    /// a moment. `key` is only called if the machine shows evidence.
+    /// Notes the key that the server has just made, and when its attestation will appear: the real script takes a
+    /// moment. `key` is only called if the machine has attestation enabled.
     pub(super) fn schedule_attestation(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
         self.disk.fresh =
             self.settings.attestation.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
     }
 
-    /// Adds the evidence and the invitation to `facts`, a JSON object.
+    /// Adds the attestation and the invitation to `facts`, a JSON object.
     pub(super) fn with_admission_facts(&self, facts: &str, now: WallClock) -> String {
         let signed = self.disk.fresh.as_deref().filter(|(_, at)| *at <= now);
         let attestation = signed.and_then(|(key, _)| self.attestation(key));
@@ -42,8 +42,8 @@ impl EmulatedServer {
         format!("{{{}}}", members.join(","))
     }
 
-    /// Whether a request with this filter is for this server. Of the facts, a filter can only search the
-    /// signature of the evidence, by which a provisioner addresses one of several machines with one name.
+    /// Whether a request with this filter is for this server. Of the facts, a filter can only search the signature of
+    /// the attestation, by which a provisioner addresses one of several machines with one name.
     pub(super) fn matches(&self, filter: &Filter, agents: &[&str], identity: &str) -> bool {
         if filter.fact.is_empty() {
             return filter.matches(agents, identity);

@@ -1,5 +1,5 @@
-//! Connects a fleet of emulated servers to the broker like real Choria servers. A server has one login in
-//! provisioning mode, and another afterwards.
+//! Connects a fleet of emulated servers to the broker like real Choria servers. A server has other credentials in
+//! provisioning mode than afterwards.
 //!
 //! Rejected logins and unreachable brokers are retried forever. Only `HANDSHAKES` connections are opened at
 //! once, because with thousands, each would time out and start again.
@@ -51,7 +51,6 @@ pub enum FleetConnectError {
     Tls(#[source] rustls::Error),
 }
 
-/// Opens the connections of a fleet.
 #[derive(Clone)]
 pub(super) struct Connector {
     settings: Arc<EmulatorSettings>,

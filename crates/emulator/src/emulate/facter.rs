@@ -35,7 +35,7 @@ const MOUNTS: [(&str, &str, &str, &str, u64); 13] = [
 const HOST_KEYS: [(&str, &str, u8, usize); 3] =
     [("ecdsa", "ecdsa-sha2-nistp256", 3, 104), ("ed25519", "ssh-ed25519", 4, 51), ("rsa", "ssh-rsa", 1, 407)];
 
-/// The facts of a server, with the members of `own` added. They are the same for the same seed and name.
+/// The facts of a server, with the fields of `own` added. They are the same for the same seed and name.
 pub(super) fn facter_facts(seed: u64, name: &str, own: &str) -> String {
     let mut invent = FactInventor(seeded(seed, &format!("facts of {name}")));
     let uptime = invent.below(3_600);
@@ -91,7 +91,7 @@ pub(super) fn facter_facts(seed: u64, name: &str, own: &str) -> String {
     joined(facts, serde_json::from_str(own).unwrap_or_default()).to_string()
 }
 
-/// The members of both objects.
+/// The fields of both objects.
 fn joined(mut first: Value, second: Value) -> Value {
     if let (Some(members), Value::Object(more)) = (first.as_object_mut(), second) {
         members.extend(more);

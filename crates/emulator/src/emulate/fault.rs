@@ -16,7 +16,6 @@ use rand::RngExt as _;
 use super::network::seeded;
 use super::reply::Malformation;
 
-/// A fault of one server, with its argument.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ServerFault {
     Silence,
@@ -48,7 +47,6 @@ pub(super) enum ServerFault {
 
 pub struct FaultKind {
     pub name: &'static str,
-    /// What the server does.
     pub description: &'static str,
     /// Affects single replies, so that it can be limited to one action.
     pub per_action: bool,
@@ -229,7 +227,6 @@ impl FaultKind {
     }
 }
 
-/// The servers an entry applies to.
 #[derive(Debug, Clone, PartialEq)]
 enum FaultTargets {
     Share(f64),
@@ -266,7 +263,6 @@ impl FaultPlan {
         Ok(Self { entries: entries.map(parse_entry).collect::<Result<_, _>>()? })
     }
 
-    /// Appends the entries of `other`.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         self.entries.extend(other.entries);

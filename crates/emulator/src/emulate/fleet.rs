@@ -29,7 +29,6 @@ const COMMANDS: usize = 1024;
 /// The settings of a fleet. Start with [`EmulatorSettings::new`] and change what you need.
 #[derive(Debug, Clone)]
 pub struct EmulatorSettings {
-    /// The network the servers belong to.
     pub network: Network,
     /// NATS URLs.
     pub brokers: Vec<String>,
@@ -99,23 +98,18 @@ impl EmulatorSettings {
     }
 }
 
-/// Why a fleet could not be started or did not reach a state.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetError {
-    /// The identity format gives an invalid name.
     #[error("`{name}` is not a valid server name")]
     Identity { name: String, source: IdentityError },
-    /// The identity format has no place for the number.
     #[error("the identity format `{format}` gives every server the same name: add {{}} for the number")]
     SameName { format: String },
     #[error("the facts are not a JSON object")]
     Facts(#[source] serde_json::Error),
     #[error("no broker is configured: use --server")]
     NoBroker,
-    /// A connection failed permanently.
     #[error("the emulator lost a connection to the broker")]
     Connection(#[source] FleetConnectError),
-    /// The expected state was not reached in time.
     #[error("the emulated servers did not reach the expected state within {}: {stats:?}; for example \
         {examples:?}", rounded(*.waited))]
     TimedOut {
@@ -197,7 +191,7 @@ impl Fleet {
         self.groups.iter().find_map(|group| group.one(identity, ServerReport::of))
     }
 
-    /// The calls back to provisioning mode that a server has received, oldest first.
+    /// The reprovision requests that a server has received, oldest first.
     pub fn reprovisions(&self, identity: &str) -> Vec<ReceivedReprovision> {
         let read = |server: &EmulatedServer| server.reprovisions.clone();
         self.groups.iter().find_map(|group| group.one(identity, read)).unwrap_or_default()

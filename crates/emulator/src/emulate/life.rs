@@ -3,8 +3,6 @@
 //! A restart or a power cut clears `memory` and keeps `disk`. `boot` then chooses the mode from what is on
 //! the disk, unless a fault makes the server *relapse*: start in provisioning mode although it has a
 //! configuration. The public methods return the actions that the caller has to carry out on the network.
-//!
-//! A fault can be limited to the remote call of one name, its `action`. Outside of a call, that is empty.
 
 use std::time::Duration;
 
@@ -87,8 +85,8 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
-    /// Cuts the power if a fault says so for this action; an empty one is the start. Returns true if it did.
-    /// A fault that restores the power occurs only once, or the server would never get past this action.
+    /// Cuts the power if a fault says so for this action; an empty action stands for the start. Returns true if it
+    /// did. A fault that restores the power occurs only once, or the server would never get past this action.
     pub(super) fn apply_vanish_fault(&mut self, action: &str, now: WallClock) -> bool {
         let mut affecting =
             self.faults.iter_mut().filter(|drawn| drawn.action.is_none_or(|only| only == action));
@@ -188,8 +186,8 @@ impl EmulatedServer {
             }),
             ..HelperReply::default()
         };
-        // The emulator has no real files. So it takes its folders from the configuration, and the check
-        // accepts whichever folders a site's real servers have.
+        // The emulator has no real files. So it takes its directories from the configuration, and the check accepts
+        // whichever directories a site's real servers have.
         let folder = |key: &str| Some(reply.configuration.get(key)?.rsplit_once('/')?.0);
         let ssldir = folder("plugin.security.file.certificate");
         let csr = self

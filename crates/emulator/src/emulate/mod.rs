@@ -222,7 +222,7 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
         let generation = args.generation.map(|it| if it == 2 { Generation::V2 } else { Generation::V1 });
         network = network.with(generation, args.upgradable);
     }
-    // Scripts rely on these servers obeying any login.
+    // Scripts rely on these servers accepting requests from any caller.
     network.applies_policies = false;
 
     let mut brokers = args.broker.clone();

@@ -52,7 +52,6 @@ impl std::fmt::Debug for Network {
     }
 }
 
-/// Why a network can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     #[error("could not read {}", path.display())]
@@ -102,7 +101,7 @@ impl Network {
 
     /// Loads a network from a directory written by [`super::prepare()`] or `quartermaster init`.
     pub fn load(dir: &Path) -> Result<Self, NetworkError> {
-        // The names with a folder are those of `init`.
+        // The names with a directory are those of `init`.
         let find = |names: &[&str]| names.iter().map(|name| dir.join(name)).find(|path| path.exists());
         let jwt = read(&find(&["image/provisioning.jwt"]).unwrap_or_else(|| dir.join("provisioning.jwt")))?;
         // In an issuer network, the issuer signs the provisioning tokens and the provisioner's client token.
@@ -149,7 +148,6 @@ impl Network {
         Some(Self { jwt, claims, is_dialled: true, ..self.clone() })
     }
 
-    /// The brokers that the provisioning token names.
     pub(super) fn brokers(&self) -> Vec<String> {
         let urls = self.claims.chu.split(',').map(str::trim);
         urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()

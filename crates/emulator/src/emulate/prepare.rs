@@ -1,9 +1,8 @@
 //! `emulate --prepare`: writes all files of a test network (broker, fleet, helper and provisioner) to one
 //! directory.
 //!
-//! There is a folder for each way in which servers log in: without a check (`plain`), with tokens (`issuer`),
-//! and with certificates (`x509`). Each has a `provisioning.jwt` and a helper. `x509` is written before
-//! `issuer` and the broker's configuration, because they use the broker's certificate that it makes.
+//! There is a directory for each way in which servers authenticate: without a check (`plain`), with tokens
+//! (`issuer`), and with certificates (`x509`). Each has a `provisioning.jwt` and a helper.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -52,14 +51,11 @@ impl PrepareSettings {
     }
 }
 
-/// Paths of the files of one network.
 #[derive(Debug, Clone, Serialize)]
 pub struct NetworkFiles {
     /// The directory, for [`super::Network::load`].
     pub dir: PathBuf,
-    /// The provisioner's YAML file.
     pub config: PathBuf,
-    /// The provisioner's `choria.cfg`.
     pub choria_config: PathBuf,
     pub helper: PathBuf,
 }
@@ -107,7 +103,6 @@ pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetwork
     Ok(PreparedNetworks { plain, issuer, x509, broker_config, choria_broker_config })
 }
 
-/// The directory of a network.
 struct NetworkDirectory<'a> {
     dir: PathBuf,
     settings: &'a PrepareSettings,
@@ -173,8 +168,8 @@ impl NetworkDirectory<'_> {
         Ok(NetworkFiles { dir: self.dir, config, choria_config, helper })
     }
 
-    /// Writes the section `fleet`, the login that reaches running servers. It has a file of its own, so that
-    /// `provisioner.yaml` also works with the Choria Provisioner, which has no such login.
+    /// Writes the section `fleet` into a file of its own, so that `provisioner.yaml` also works with Choria
+    /// Provisioner, which has no such section.
     fn fleet_section(&self, section: &Value) -> Result<PathBuf, PrepareError> {
         self.write("fleet.yaml", &format!("fleet: {section}\n"), 0o644)
     }

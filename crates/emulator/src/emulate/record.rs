@@ -13,7 +13,6 @@ use quartermaster_kit::time::{WallClock, whole_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-/// The phase a server is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServerPhase {
@@ -55,7 +54,7 @@ pub struct Configured {
     pub relapses: u32,
 }
 
-/// A `reprovision` request that reached a server while it was serving.
+/// A `reprovision` request that reached a server while it was in service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceivedReprovision {
     /// The identity of the provisioner that sent it.
@@ -66,7 +65,7 @@ pub struct ReceivedReprovision {
     pub at_ms: i64,
     /// When the credentials that the server had then expire, in Unix seconds.
     pub expires: Option<i64>,
-    /// False if the server refused it and kept serving.
+    /// False if the server refused it and stayed in service.
     pub is_obeyed: bool,
 }
 
@@ -145,22 +144,18 @@ pub enum FleetEvent {
     /// mode since.
     Configured(bool),
     Restarted,
-    /// The server came back in provisioning mode.
     Relapsed,
     Updated,
-    /// A request was rejected because another client holds the lock.
     LockRefused,
-    /// A request was rejected because of a wrong token.
     TokenRefused,
-    /// The server found a problem in what it received.
     Complaint,
     /// The time from the first provisioning request to the restart request.
     Attempt(Duration),
     /// The server waits this long before it restarts.
     RestartDelay(Duration),
-    /// The server serves again, this long after a restart has taken it out of service.
+    /// The server is back in service, this long after a restart has taken it out of service.
     Outage(Duration),
-    /// The running server was asked whether it would obey a call, for the first time since its start.
+    /// The first authorization check since the server came into service.
     AuthorizationCheck,
     /// A fault withheld the reply to an executed request or made it unreadable.
     ReplyLost,
@@ -228,10 +223,10 @@ pub struct FleetTimes {
     pub back_ms: Option<u64>,
     /// The sum of the delays that servers have chosen for their restarts.
     pub restart_delays_ms: u64,
-    /// Median time from the end of a serving process until its server served again.
+    /// Median time from the end of a serving process until its server was back in service.
     pub median_outage_ms: Option<u64>,
     pub longest_outage_ms: Option<u64>,
-    /// How many starts in normal mode were followed by the question whether the server would obey a call.
+    /// How many starts in normal mode were followed by an authorization check.
     pub asked: u64,
 }
 
@@ -306,7 +301,6 @@ pub(super) struct FleetFigures {
     restart_delays: Duration,
     authorization_checks: u64,
     started: Option<Instant>,
-    /// When the first request arrived.
     first_request: Option<Instant>,
     /// When the latest server was configured.
     configured: Option<Instant>,

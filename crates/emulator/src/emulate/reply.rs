@@ -1,10 +1,9 @@
 //! Encodes replies, including the wrong ones of hostile or broken servers. Each malformation is defined once,
 //! with description and effect.
 //!
-//! Emulated servers send them to test the provisioner. A Choria reply has layers: the *outputs* of an action
-//! are the `data` of an RPC payload, which is inside a reply with sender and request ID. That is wrapped with
-//! its hash (`secure`), and again in the *transport*, whose bytes are the published *frame*. `Generation` is
-//! the version of the protocol.
+//! Emulated servers send them to test the provisioner. A Choria reply has layers: the *outputs* of an action are the
+//! `data` of an RPC payload, which is inside a reply with sender and request ID. That is wrapped with its hash
+//! (`secure`), and again in the *transport*, whose bytes are the published *frame*.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

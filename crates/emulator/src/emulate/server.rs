@@ -3,8 +3,7 @@
 //! It uses no socket and no clock. Call `start` once, `receive` for each request, and `wake` when the delay
 //! of an [`ServerAction::Wake`] has passed. `agents.rs` has its RPC actions, `life.rs` its starts and ends.
 //!
-//! `record.phase` is the server's phase. It changes through `enter`, which also reports the change to the
-//! fleet's counters. `actions` is empty between calls, because each call returns all that it has collected.
+//! The phase only changes through `enter`, which also reports the change to the fleet's counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,9 +83,8 @@ pub struct EmulatedServer {
     pub(super) faults: Box<[DrawnFault]>,
     /// During a power cut: when the power returns.
     pub(super) powered_at: Option<WallClock>,
-    /// When a restart has taken it out of service, until it serves again.
+    /// When a restart has taken it out of service, until it is back.
     pub(super) out_since: Option<WallClock>,
-    /// What the caller has to do next.
     pub(super) actions: Vec<ServerAction>,
 }
 
@@ -98,7 +96,6 @@ pub(super) struct ServerMemory {
     pub(super) ecdh: Option<ecdh::KeyPair>,
     /// `None` in provisioning mode.
     pub(super) serving: Option<Serving>,
-    /// Whether a provisioner has asked if it would obey a call.
     has_seen_authorization_check: bool,
 }
 
@@ -121,7 +118,6 @@ pub(super) struct ServerDisk {
     pub(super) defect: Option<String>,
 }
 
-/// How faults change one reply.
 #[derive(Default)]
 struct ReplyFaults {
     lost: bool,
@@ -133,7 +129,6 @@ struct ReplyFaults {
 }
 
 impl EmulatedServer {
-    /// A server that has not been started yet.
     pub fn new(identity: Identity, settings: Arc<EmulatorSettings>) -> Self {
         Self {
             random: seeded(settings.seed, identity.as_str()),
@@ -163,7 +158,7 @@ impl EmulatedServer {
         &self.record
     }
 
-    /// The calls back to provisioning mode that it has received, oldest first.
+    /// The reprovision requests that it has received, oldest first.
     pub fn reprovisions(&self) -> &[ReceivedReprovision] {
         &self.reprovisions
     }
@@ -175,7 +170,6 @@ impl EmulatedServer {
         self.faults = settings.faults.draw(settings.seed, self.identity.as_str()).into();
     }
 
-    /// The action policy that it has in this file.
     pub fn policy(&self, file: &str) -> Option<&String> {
         self.disk.policies.get(file)
     }
@@ -189,7 +183,6 @@ impl EmulatedServer {
         &self.settings
     }
 
-    /// Its faults as text, for reports.
     pub fn faults(&self) -> Vec<String> {
         self.faults.iter().map(|drawn| format!("{:?}", drawn.fault)).collect()
     }
@@ -365,7 +358,8 @@ impl EmulatedServer {
         free
     }
 
-    /// The argument of the first fault that `pick` accepts and that affects `action`.
+    /// The argument of the first fault that `pick` accepts and that affects `action`, which is empty outside of a
+    /// request.
     pub(super) fn fault<T>(&self, action: &str, pick: impl Fn(&ServerFault) -> Option<T>) -> Option<T> {
         let mut affecting = self.faults.iter().filter(|drawn| drawn.action.is_none_or(|only| only == action));
         affecting.find_map(|drawn| pick(&drawn.fault))
@@ -425,7 +419,6 @@ impl EmulatedServer {
         }
     }
 
-    /// Records a problem that the server found in what it received.
     pub(super) fn complain(&mut self, text: String) {
         self.record.last_error = Some(text);
         self.record.complaints += 1;

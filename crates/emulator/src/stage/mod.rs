@@ -23,14 +23,12 @@ use crate::terminal::{complain, interrupted};
 use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::error::MeshError;
 
-/// Why a demo or measurement failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StageError {
     #[error("nats-server not found: install it in the PATH, use --nats-server, or run tools/get-nats-server")]
     NoBroker,
     #[error("could not find a Quartermaster binary")]
     Program(#[source] io::Error),
-    /// Something on this machine could not be prepared.
     #[error("could not prepare {what}")]
     Setup { what: &'static str, source: io::Error },
     #[error("could not prepare the network")]

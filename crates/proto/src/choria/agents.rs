@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use crate::choria::fields::{self, FieldError};
 use crate::choria::rpc::{RpcError, RpcReply, StatusCode};
 
-/// The inputs of `choria_provision#jwt`, which returns the login that the host has for provisioning.
+/// The inputs of `choria_provision#jwt`, which returns the host's provisioning.jwt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JwtInput<'a> {
     #[serde(default, borrow)]

@@ -1,12 +1,11 @@
-//! What a machine shows to be provisioned under a name: evidence of who it is, and an invitation.
+//! What a machine presents to be provisioned under a name: a host key attestation, and an invitation.
 //!
-//! All machines of an image have the same login, so any could claim any name. The machine's SSH host key
-//! therefore signs its names and the key that its Choria server has just made. That key is new in each cycle,
-//! so evidence can't be replayed.
+//! All machines of an image have the same credentials, so any could claim any name. The machine's SSH host key
+//! therefore signs its names and the key that its Choria server has just made. That key is new in each attempt, so an
+//! attestation can't be replayed.
 //!
-//! Evidence and invitation arrive among the facts in the reply to `inventory`. `AdmissionFacts::take_from`
-//! removes both, so that nothing else sees them, and keeps only the digest of the invitation. See
-//! crates/proto/README.md#evidence.
+//! Both arrive among the facts in the reply to `inventory`. `AdmissionFacts::take_from` removes them, so that nothing
+//! else sees them, and keeps only the digest of the invitation. See crates/proto/README.md#evidence.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,11 +28,11 @@ use super::filter::FactFilter;
 /// The names of the two facts.
 pub const ATTESTATION_FACT: &str = "quartermaster_evidence";
 pub const INVITATION_FACT: &str = "quartermaster_invitation";
-/// The facts files that a provisioning.jwt of `init` names. The first is for the site's own facts.
+/// The facts files that a provisioning.jwt of `init` names. The first is for the operator's own facts.
 pub const FACTS_FILES: &str = "/etc/choria/facts.json:/etc/choria/evidence.json:/etc/choria/invitation.json";
-/// The only kind of evidence.
+/// The only kind of attestation.
 pub const SSH: &str = "ssh";
-/// Keeps signatures that the host key makes for other purposes from counting as evidence.
+/// Keeps signatures that the host key makes for other purposes from counting as an attestation.
 pub const NAMESPACE: &str = "evidence@quartermaster";
 /// Maximum size of each fact, in bytes.
 // limit: a host key attestation, and an invitation: {bytes} each
@@ -43,8 +42,8 @@ const MAX_SIGNATURES: usize = 8;
 /// What precedes an Ed25519 key in a `SubjectPublicKeyInfo`.
 const ED25519_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// The SHA-256 of the key that a server has just made, as a `SubjectPublicKeyInfo`, in hexadecimal digits.
-/// The key is new in each attempt to provision it, so evidence can't be replayed.
+/// The SHA-256 of the key that a server has just made, as a `SubjectPublicKeyInfo`, in hexadecimal digits. The key is
+/// new in each attempt to provision it, so an attestation can't be replayed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FreshKey(String);
 
@@ -136,7 +135,7 @@ pub enum AttestationError {
     Malformed,
     #[error("this machine's host key attestation is of the unknown kind `{0}`")]
     Kind(String),
-    /// The script on the machine that writes the evidence may not have signed the new key yet.
+    /// The script on the machine that writes the attestation may not have signed the new key yet.
     #[error("this machine's host key attestation does not cover the key that Choria has just generated")]
     OtherKey,
     #[error("this machine's host key attestation is for a different name, {0}")]
@@ -148,7 +147,7 @@ pub enum AttestationError {
 }
 
 impl AttestationError {
-    /// Whether a later `inventory` can have other evidence.
+    /// Whether a later `inventory` can have another attestation.
     pub const fn may_pass(&self) -> bool {
         matches!(self, Self::Missing | Self::OtherKey)
     }
@@ -183,8 +182,8 @@ impl SshAttestation {
 }
 
 impl AdmissionFacts {
-    /// Removes both facts from the outputs of `inventory`, so that nothing else sees them. Evidence that is
-    /// too large is kept as null, and so counts as malformed rather than missing.
+    /// Removes both facts from the outputs of `inventory`, so that nothing else sees them. An attestation that is too
+    /// large is kept as null, and so counts as malformed rather than missing.
     pub fn take_from(inventory: &mut Box<RawValue>) -> Self {
         type Members<'a> = BTreeMap<String, &'a RawValue>;
         let split = |text: &str| {
@@ -218,7 +217,7 @@ impl AdmissionFacts {
         serde_json::from_str(self.attestation.as_ref()?.get()).ok()
     }
 
-    /// The first host key that the evidence names, without verifying anything.
+    /// The first host key that the attestation names, without verifying anything.
     pub fn claim(&self) -> Option<(MachineKey, MachineMark)> {
         let signature = SshSig::from_pem(self.unverified()?.signature).ok()?;
 
@@ -229,7 +228,7 @@ impl AdmissionFacts {
         Some((MachineKey::of(&signature), MachineMark(text.lines().nth(line)?.to_owned())))
     }
 
-    /// All host keys that the evidence names, without verifying anything.
+    /// All host keys that the attestation names, without verifying anything.
     pub fn claimed_keys(&self) -> Vec<MachineKey> {
         let Some(attestation) = self.unverified() else { return Vec::new() };
         attestation

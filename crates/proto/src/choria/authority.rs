@@ -258,7 +258,7 @@ fn unnamed_issuer(own: &X509Certificate<'_>, key: KeyPair) -> Issuer<'static, Ke
     Issuer::new(params, key)
 }
 
-/// The encoded members of a DER sequence.
+/// The encoded elements of a DER sequence.
 #[expect(
     clippy::redundant_closure_for_method_calls,
     reason = "the method is not generic over both lifetimes"

@@ -1,8 +1,8 @@
-//! Asks a server whether it would obey `reprovision`.
+//! The authorization check: finds out whether a server would accept `reprovision`, without reprovisioning it.
 //!
-//! Choria authorises a request, then decodes its data, and only then acts. The question has a number where the
-//! token belongs, so it ends at the second step. Any string, or none, would be obeyed by a server without a
-//! provisioning token. Early releases decode nothing, and would obey even this.
+//! Choria authorises a request, then decodes its data, and only then acts. The check has a number where the token
+//! belongs, so it ends at the second step. A server without a provisioning token would act on any string, or none.
+//! Early releases decode nothing, and would act even on this.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ impl AuthorizationCheck {
 pub enum AuthorizationAnswer {
     Allows,
     Refuses,
-    /// It has taken the question for a call.
+    /// The server has taken the check for a real request.
     Obeyed,
     /// It was silent, or has said something else.
     #[serde(other)]

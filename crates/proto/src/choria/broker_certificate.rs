@@ -15,8 +15,7 @@ const MIN_RSA_BITS: usize = 2048;
 /// Maximum number of names in a message.
 const MAX_NAMES: usize = 5;
 
-/// Why a certificate can't be used, and the cure. The message continues a sentence that names the
-/// certificate.
+/// Why a certificate can't be used, and the fix. The message continues a sentence that names the certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateDefect {
     #[error(

@@ -30,13 +30,11 @@ pub(crate) const ISSUER_PREFIX: &str = "I-";
 /// Prefix of `iss` in tokens signed by a chain issuer.
 pub(crate) const CHAIN_PREFIX: &str = "C-";
 
-/// Why a chain of trust is invalid or can't be extended.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ChainError {
     /// The signing token was not created for issuing tokens.
     #[error("no Trust Chain Signature claim in JWT Signing Token")]
     NoTrustChainSignature,
-    /// A required claim is missing or empty.
     #[error("the token has no `{claim}` claim, which is required for the chain of trust")]
     Missing { claim: &'static str },
     /// `tcs` is set, but `iss` is not a chain issuer.
@@ -264,7 +262,6 @@ impl ServerTokenOrder {
     }
 }
 
-/// See [`ServerTokenOrder::new`].
 pub(crate) fn token_collectives(
     claims: Option<&ServerClaimsOrder>,
     configuration: &BTreeMap<String, String>,
@@ -317,19 +314,14 @@ impl TokenIssuer {
     }
 }
 
-/// Why a server token could not be issued.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// A required field is empty.
     #[error("failed to issue a server token: {what} is empty")]
     Empty { what: &'static str },
-    /// The chain of trust can't be extended.
     #[error("failed to issue a server token")]
     Chain(#[from] ChainError),
-    /// Signing failed.
     #[error("failed to sign a server token")]
     Sign(#[from] SignError),
-    /// The claims couldn't be encoded.
     #[error("failed to encode the claims of a server token")]
     Encode(#[from] serde_json::Error),
 }

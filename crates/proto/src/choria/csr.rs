@@ -1,9 +1,9 @@
 //! Checks the certificate requests (PKCS#10) of servers.
 //!
-//! A certificate authority may parse a request differently from this module: OpenSSL finds PEM blocks where
-//! other parsers see a comment, and many authorities copy all requested extensions. Therefore a request may
-//! only contain a common name and alternative names that the site allows. The authority gets exactly the
-//! bytes that were checked here, in a new PEM block.
+//! A certificate authority may parse a request differently from this module: OpenSSL finds PEM blocks where other
+//! parsers see a comment, and many authorities copy all requested extensions. Therefore a request may only contain a
+//! common name and alternative names that the configuration allows. The authority gets exactly the bytes that were
+//! checked here, in a new PEM block.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -50,7 +50,7 @@ const ATTRIBUTES: u8 = 0xa0;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// What certificate requests may contain at a site.
+/// What certificate requests may contain.
 #[derive(Debug, Clone, Default)]
 pub struct CsrPolicy {
     /// Refuses matching names, even if `names` allows them (`cert_deny_list`). Compiled with

@@ -1,4 +1,4 @@
-//! Discovery by broadcast: Choria servers (hosts) are found by a ping that all of them answer.
+//! Discovery by broadcast: servers are found by a ping that all of them answer.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 

@@ -5,7 +5,6 @@ use std::fmt;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize as _, Zeroizing};
 
-/// Why the key exchange failed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EcdhError {
     /// The server's public key is not 64 hex digits.

@@ -32,8 +32,8 @@ pub enum Generation {
     /// Protocol 1: networks with x509 certificates or without signatures. Times in seconds, request ids of 32
     /// characters.
     V1,
-    /// Protocol 2: networks whose logins are tokens, signed by a key of the organisation (the issuer). Times
-    /// in nanoseconds, KSUIDs as request ids.
+    /// Protocol 2: networks whose credentials are tokens, signed by a key of the organisation (the issuer). Times in
+    /// nanoseconds, KSUIDs as request ids.
     V2,
 }
 
@@ -50,7 +50,6 @@ pub struct Request {
     pub agent: String,
     /// Seconds before and after `time` in which the request is valid.
     pub ttl: u32,
-    /// When the request was created.
     pub time: WallClock,
     /// Which hosts should answer.
     pub filter: Filter,
@@ -129,7 +128,6 @@ pub struct Reply {
     /// Identity of the host that replies.
     pub sender: String,
     pub agent: String,
-    /// When the reply was created.
     pub time: WallClock,
     /// May contain secrets.
     pub payload: Vec<u8>,
@@ -258,7 +256,7 @@ pub fn open_reply(bytes: &[u8]) -> Result<OpenReply, WireError> {
     Ok(OpenReply { generation: transport.generation, reply, transport_sender: transport.sender, token })
 }
 
-/// The member `hash` of a reply's secure layer, in both generations.
+/// The field `hash` of a reply's secure layer, in both generations.
 fn reply_hash(message: &[u8]) -> String {
     STANDARD.encode(digest(&SHA256, message))
 }
@@ -291,10 +289,8 @@ impl fmt::Display for Layer {
 /// Why an envelope couldn't be opened or created. Received text in messages is escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A layer is not valid JSON, has the wrong fields, or exceeds a limit.
     #[error("cannot decode the {layer} layer of the Choria message")]
     Json { layer: Layer, source: JsonError },
-    /// A layer has an unexpected protocol.
     #[error("the {layer} layer of the Choria message has the unknown protocol `{found}`")]
     Protocol { layer: Layer, found: String },
     #[error("field `{field}` of the {layer} layer is not base64")]
@@ -307,10 +303,8 @@ pub enum WireError {
         /// Predicate of a sentence, such as "must not be empty".
         rule: &'static str,
     },
-    /// The hash of a reply doesn't match its content.
     #[error("the hash of the reply does not match its content")]
     Hash,
-    /// Protocol 1 can only transmit UTF-8.
     #[error("protocol 1 can only transmit text, but the payload is not UTF-8")]
     NotText,
     /// The proof belongs to the other generation.
@@ -325,7 +319,6 @@ impl WireError {
 }
 
 impl Layer {
-    /// Decodes this layer.
     fn read<'a, T: Deserialize<'a>>(self, bytes: &'a [u8]) -> Result<T, WireError> {
         json::object(bytes, &Limits::FRAME).map_err(|source| WireError::Json { layer: self, source })
     }

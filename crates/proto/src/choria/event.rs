@@ -1,5 +1,5 @@
-//! Lifecycle events in both encodings. Choria's processes publish them when they start, stop or change, and a
-//! startup event tells the provisioner that a server (host) waits for it.
+//! Lifecycle events in both encodings. Choria's processes publish them when they start, stop or change, and a startup
+//! event tells the provisioner that a server waits for it.
 
 use std::{borrow::Cow, fmt};
 
@@ -30,7 +30,6 @@ impl fmt::Display for EventKind {
     }
 }
 
-/// The encoding of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EventFormat {
     /// Inside a CloudEvent 1.0. The default of servers.
@@ -61,10 +60,8 @@ pub struct Event {
 /// Why a lifecycle event was refused. Received text in messages is escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
-    /// The event is not valid JSON, has the wrong fields, or exceeds a limit.
     #[error("cannot decode the lifecycle event")]
     Json(#[source] JsonError),
-    /// The event has neither of the two encodings.
     #[error("the message is neither a lifecycle event nor a CloudEvent that contains one")]
     Unsupported,
     #[error("unknown event protocol `{found}`")]

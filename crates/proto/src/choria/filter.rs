@@ -1,5 +1,5 @@
-//! Filters that select the hosts (Choria servers) for a request. Each host compares the filter with its own
-//! name, its agents (the plugins that handle requests) and its facts (data about its machine).
+//! Filters that select the servers for a request. Each server compares the filter with its own identity, agents and
+//! facts.
 
 use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,6 @@ pub struct CompoundFilter {
 }
 
 impl Filter {
-    /// Matches hosts that run `agent`.
     pub fn for_agent(agent: &str) -> Self {
         Self { agent: vec![agent.to_owned()], ..Self::default() }
     }

@@ -1,7 +1,7 @@
 //! The tokens and the broker's configuration of a new Choria network.
 //!
 //! The token in provisioning.jwt is built into machine images, and lets a new server connect and wait for its
-//! configuration. In an issuer network, all other logins are tokens too, and go back to the organisation's
+//! configuration. In an issuer network, all other credentials are tokens too, and go back to the organisation's
 //! issuer. Other networks use certificates.
 
 use std::fmt::Write as _;
@@ -159,7 +159,7 @@ impl ClientRole {
     }
 }
 
-/// What a token needs among its `agents` to call servers with `aaasvc` back.
+/// What a token needs among its `agents` to reprovision servers with `aaasvc`.
 pub(crate) const REPROVISION_ACTION: &str = "choria_provision.reprovision";
 
 /// What it needs to read their facts.
@@ -210,7 +210,7 @@ pub struct BrokerFile<'a> {
     pub listen: Option<&'a str>,
     /// All brokers of the cluster with the ports of their clients. Empty for a single one.
     pub peers: &'a [(String, u16)],
-    /// The folder with its files: `broker.pem` and `broker.key`; with an issuer also `broker.seed` and
+    /// The directory with its files: `broker.pem` and `broker.key`; with an issuer also `broker.seed` and
     /// `broker.jwt`, otherwise `ca.pem` and `image.public`, which verifies provisioning.jwt.
     pub folder: &'a str,
     pub issuer: Option<[u8; 32]>,
@@ -219,7 +219,7 @@ pub struct BrokerFile<'a> {
 }
 
 impl BrokerFile<'_> {
-    /// With JetStream's data below its folder.
+    /// With JetStream's data below its directory.
     pub fn text(&self) -> String {
         self.text_with_store(&format!("{}/streams", self.folder))
     }

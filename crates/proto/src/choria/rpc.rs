@@ -55,7 +55,6 @@ impl StatusCode {
 /// Why a payload or an action's output was refused. Received text in messages is escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// The payload is not valid JSON, has the wrong fields, or exceeds a limit.
     #[error("cannot decode the RPC payload")]
     Json(#[source] JsonError),
     /// The host answered with a status other than 0.

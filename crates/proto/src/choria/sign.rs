@@ -24,7 +24,6 @@ pub enum SignError {
     UnknownKey,
     #[error("failed to read a signing key: the input has {bytes} bytes, which is too large for a key")]
     TooLong { bytes: usize },
-    /// The PEM block of an RSA key is invalid.
     #[error("failed to read a signing key")]
     Pem(#[source] PemError),
     /// The PEM block doesn't contain an RSA key of 2048 to 8192 bits.

@@ -14,7 +14,6 @@ use zeroize::Zeroizing;
 use super::agents::{CsrReply, Gen25519Reply};
 use super::pem;
 
-/// Why a throwaway key or its request could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum ThrowawayError {
     #[error("failed to create a certificate request with a throwaway key")]
@@ -59,7 +58,7 @@ impl ThrowawayKey {
     }
 }
 
-/// What a server with a new Ed25519 key in this folder would reply to `gen25519`.
+/// What a server with a new Ed25519 key in this directory would reply to `gen25519`.
 pub fn throwaway_ed25519(directory: &str) -> Result<Gen25519Reply, ThrowawayError> {
     let mut seed = Zeroizing::new([0; 32]);
     let mut nonce = [0; 16];

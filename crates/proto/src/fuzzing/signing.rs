@@ -67,7 +67,6 @@ pub(crate) fn signed_names(bytes: &[u8]) {
     }
 }
 
-/// Encodes a DER element.
 fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let length = content.len().to_be_bytes();

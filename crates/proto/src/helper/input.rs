@@ -1,8 +1,8 @@
 //! The input of a helper.
 //!
-//! It is a JSON object with keys in the same order as from the Choria Provisioner, which the order of the
-//! fields of `HelperInput` must keep. A helper that is a provider gets its members as attributes of the
-//! action `provision`. Expressions in rules and in steps see the same values.
+//! It is a JSON object with keys in the same order as from the Choria Provisioner, which the order of the fields of
+//! `HelperInput` must keep. A helper that is a provider gets its fields as attributes of the action `provision`.
+//! Expressions in rules and in steps see the same values.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use crate::choria::agents::{CsrReply, Gen25519Reply};
 use crate::choria::attestation::{MachineKey, SSH};
 
-/// Which optional steps a site uses (`features` in the configuration).
+/// Which optional steps a deployment uses (`features` in the configuration).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Features {
     /// Fetch and check a certificate request.
@@ -37,12 +37,12 @@ pub struct Features {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VerifiedMachine {
-    /// The fingerprint of its SSH host key; `None` if it has shown no valid signature by one (evidence).
+    /// The fingerprint of its SSH host key; `None` if it has shown no valid attestation.
     pub key: Option<MachineKey>,
-    /// The kind of that evidence.
+    /// The kind of that attestation.
     #[serde(rename = "evidence")]
     pub attestation: Option<String>,
-    /// The labels that the operator has put on the invitation, the secret with which it got its name.
+    /// The labels that the operator has put on the invitation with which it got its name.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -92,8 +92,8 @@ impl std::fmt::Debug for HelperInput {
 }
 
 impl HelperInput {
-    /// An input with the members that every host has with these features. The checks of schemas and steps,
-    /// and `helper test` take names and types from it.
+    /// An input with the fields that every host has with these features. The checks of schemas and steps, and `helper
+    /// test` take names and types from it.
     pub fn example(features: Features) -> Self {
         let text = || "x".to_owned();
         let claims = RawValue::from_string(r#"{"exp":1,"chpd":true,"extensions":{}}"#.to_owned());
@@ -111,7 +111,7 @@ impl HelperInput {
         }
     }
 
-    /// The members that are set. One that exceeds the limits becomes null.
+    /// The fields that are set. One that exceeds the limits becomes null.
     pub fn members(&self, limits: &Limits) -> Members {
         let bytes = json::to_secret_bytes(self);
         let texts: BTreeMap<String, &RawValue> = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -127,7 +127,7 @@ impl HelperInput {
         paths: impl IntoIterator<Item = &'p [Segment]>,
     ) -> Result<Value, FactsError> {
         let names: Vec<_> = paths.into_iter().map(|path| path.first()).collect();
-        // An empty path refers to all of `server`, and so needs every member.
+        // An empty path refers to all of `server`, and so needs every field.
         let needs = |wanted: &str| {
             names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
         };
@@ -186,7 +186,7 @@ impl HelperInput {
     }
 }
 
-/// The member that only the input of a dry run has.
+/// The field that only the input of a dry run has.
 pub const DRY_RUN: &str = "dry_run";
 
 /// Like [`HelperInput::to_json`], with `"dry_run": true` at the end.
@@ -214,7 +214,6 @@ pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
 // limit: a server's facts, if steps or rules refer to them: {bytes} in memory
 const MAX_FACTS_MEMORY: usize = 8 << 20;
 
-/// Why steps and rules can't use a server's inventory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FactsError {
     #[error("the server's facts cannot be used: {0}")]
@@ -226,8 +225,8 @@ pub enum FactsError {
 /// The action that decides how a host is provisioned.
 pub const PROVISION: &str = "provision";
 
-/// The attributes of this action: the members of the helper's input. Attributes that are null or not declared
-/// are not sent.
+/// The attributes of this action: the fields of the helper's input. Attributes that are null or not declared are not
+/// sent.
 pub const ATTRS: [&str; 6] = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt", "machine"];
 
 /// Why a provider with this schema can't be used as a helper with these features. Empty if it can.

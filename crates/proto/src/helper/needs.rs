@@ -1,8 +1,8 @@
 //! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs`
 //! compares this with real servers.
 //!
-//! A helper's reply is judged before it is sent. We know the network only from choria.cfg, our own login, so
-//! a problem that depends on something unknown is a warning and not an error.
+//! A helper's reply is judged before it is sent. We know the network only from our own choria.cfg, so a problem that
+//! depends on something unknown is a warning and not an error.
 //!
 //! Servers log in with a certificate, or with a seed and a token that goes back to the organisation's issuer.
 //! A *provider* here is Choria's security plugin: `choria` for tokens, `file` for certificates.
@@ -64,15 +64,14 @@ pub struct ServerNetwork {
     pub trust: NetworkTrust,
     /// Whether choria.cfg names its brokers. If not, servers may also find them by Choria's defaults.
     pub lists_brokers: bool,
-    /// The collectives (Choria's groups of servers) in which we look for running servers. Empty if we don't.
+    /// The collectives in which we look for running servers. Empty if we don't.
     pub collectives: Vec<String>,
 }
 
-/// The server that a reply is for.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplyTarget<'a> {
     pub identity: &'a Identity,
-    /// The folder of its seed, if it gets a token.
+    /// The directory of its seed, if it gets a token.
     pub token_folder: Option<&'a str>,
     pub csr: Option<&'a CsrReply>,
     /// The claim `ou` of its provisioning.jwt.
@@ -139,8 +138,8 @@ pub fn judge_reply_given(
     judge.found
 }
 
-/// Why a server with this reply could certainly not be reached, or not be called back by all of `callers`.
-/// What depends on the server's other files, or on where another broker's name leads, is no obstacle.
+/// Why a server with this reply could certainly not be reached, or not be reprovisioned by all of `callers`. What
+/// depends on the server's other files, or on where another broker's name leads, is no obstacle.
 pub fn reprovision_obstacle(
     reply: &HelperReply,
     network: &ServerNetwork,
@@ -263,13 +262,13 @@ impl<'a> Judge<'a> {
         self.server.will_be_certified || !self.reply.certificate.is_empty()
     }
 
-    /// A problem that is only certain if the network is known.
+    /// Otherwise the problem is only a warning.
     fn refuse_if_network_known(&mut self, problem: String) {
         let is_known = self.network.trust != NetworkTrust::Unknown;
         if is_known { &mut self.found.errors } else { &mut self.found.warnings }.push(problem);
     }
 
-    /// A problem that is only certain on our own brokers.
+    /// Other brokers may have another CA or issuer, so there the problem is only a warning.
     fn refuse_on_own_brokers(&mut self, problem: String) {
         if self.certain.joins_network || self.network.trust == NetworkTrust::Unknown {
             self.refuse_if_network_known(problem);
@@ -278,7 +277,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A problem in every network, even an unknown one.
+    /// For a problem in every network, even an unknown one.
     fn refuse(&mut self, problem: String) {
         self.found.errors.push(problem);
     }

@@ -28,7 +28,7 @@ const MAX_ITEMS: usize = 200_000;
 /// The length is limited where the output is read from the helper.
 const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: MAX_DEPTH, max_items: MAX_ITEMS };
 
-/// A helper's decision about a host. Missing and null members become false or empty.
+/// A helper's decision about a host. Missing and null fields become false or empty.
 #[derive(Clone, Default)]
 pub struct HelperReply {
     /// Provision the host later.
@@ -257,20 +257,16 @@ fn permissions(value: &ReplyValue<'_>) -> Result<ServerPermissions, HelperReplyE
 /// shortened) and short numbers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelperReplyError {
-    /// The output is empty or consists of white space.
     #[error("zero bytes received")]
     Empty,
     #[error("the response is not UTF-8 at byte {offset}")]
     NotUtf8 { offset: usize },
-    /// The reply is nested too deeply or contains too many values.
     #[error("the response exceeds a limit and was not parsed")]
     Limit(#[source] JsonError),
-    /// There is other text before the JSON object.
     #[error(
         "text before the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
     )]
     Leading { offset: usize },
-    /// There is other text after the JSON object.
     #[error(
         "text after the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
     )]
@@ -304,11 +300,10 @@ struct ReplyValue<'a> {
     json: &'a str,
 }
 
-/// The members of an object. If a key is repeated, the last value counts, like in the Choria Provisioner.
+/// The fields of an object. If a key is repeated, the last value counts, like in the Choria Provisioner.
 type Members<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 impl<'a> ReplyValue<'a> {
-    /// The whole reply.
     const fn reply(json: &'a str) -> Self {
         Self { path: Cow::Borrowed("reply"), json }
     }
@@ -404,7 +399,6 @@ impl<'a> ReplyValue<'a> {
         format!("{}[\"{}\"]", self.path, escape_bounded(key, MAX_KEY))
     }
 
-    /// An object that only contains strings.
     fn string_map(&self) -> Result<BTreeMap<String, String>, HelperReplyError> {
         let each = |(key, value): (Cow<'a, str>, &'a RawValue)| {
             let value = Self { path: self.path_of(&key).into(), json: value.get() };
@@ -413,7 +407,6 @@ impl<'a> ReplyValue<'a> {
         self.members()?.into_iter().map(each).collect()
     }
 
-    /// A list that only contains strings.
     fn string_list(&self) -> Result<Vec<String>, HelperReplyError> {
         let items: Vec<&'a RawValue> = self.read("a list")?;
         let each = |(index, item): (usize, &'a RawValue)| {

@@ -1,9 +1,9 @@
-//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. It is
+//! `builtin/file`: writes files, or lines of files, below one directory, without following symbolic links. It is
 //! meant for inventories and similar files, and offers the actions in `SCHEMA`.
 //!
-//! Each action reads the file before it changes it, because its undo has to restore what was there. The lock
-//! on `root` is held from the read to the write, so concurrent calls lose no change. A file is always
-//! replaced as a whole, by renaming a new one inside the folder that is already open.
+//! Each action reads the file before it changes it, because its undo has to restore what was there. The lock on
+//! `root` is held from the read to the write, so concurrent calls lose no change. A file is always replaced as a
+//! whole, by renaming a new one inside the directory that is already open.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -42,7 +42,6 @@ const MODE: u32 = 0o644;
 /// Maximum number of copies of a line. The largest accepted file can't have more.
 const MOST_COPIES: u64 = 1024 * 1024;
 
-/// The implementation of `builtin/file`.
 #[derive(Default)]
 pub(super) struct Files {
     /// Locked during each read and write, so that concurrent changes to a file aren't lost.
@@ -213,7 +212,7 @@ fn absent(path: &str) -> ProviderError {
 const MAX_SIZE: u64 = 1024 * 1024;
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// The location of a file that may not exist: its opened folder and its name.
+/// The location of a file that may not exist: its opened directory and its name.
 struct FileLocation {
     folder: OwnedFd,
     name: String,
@@ -227,7 +226,7 @@ struct PreviousFile {
 }
 
 impl FileLocation {
-    /// Opens the folder of this path. Missing folders are created if `make` is true, otherwise they are an
+    /// Opens the directory of this path. Missing directories are created if `make` is true, otherwise they are an
     /// error.
     fn open(root: &Path, path: &str, make: bool) -> Result<FileLocation, ProviderError> {
         let mut names = Vec::new();

@@ -35,11 +35,10 @@ use self::file::Files;
 const MAX_LOG_LINES: usize = 256;
 
 named_enum! {
-    /// A provider that is part of this program.
     pub enum Builtin {
         /// Runs programs.
         Exec = "exec",
-        /// Writes files below one folder.
+        /// Writes files below one directory.
         File = "file",
     }
 }
@@ -146,13 +145,10 @@ pub trait AsyncProvider {
 /// A finished action with its request.
 type Ended = (CallId, String, UndoRequest, Result<Executed, ProviderError>);
 
-/// Why serving ended with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// Reading or writing failed.
     #[error("the provider cannot use its standard input or output")]
     Stream(#[from] io::Error),
-    /// A line was too long.
     #[error("the provider could not read a request")]
     Line(#[from] FrameError),
     #[error("the provider has an invalid schema")]

@@ -20,7 +20,6 @@ use zeroize::Zeroizing;
 use super::session::ProviderSession;
 use super::settings::UndoForm;
 
-/// A call to a provider.
 #[derive(Debug, Clone)]
 pub struct ProviderCall {
     pub request: ProviderRequest,
@@ -31,7 +30,6 @@ pub struct ProviderCall {
     pub about: Option<Arc<str>>,
 }
 
-/// The request of a call.
 #[derive(Debug, Clone)]
 pub enum ProviderRequest {
     Execute(Execute),
@@ -64,7 +62,6 @@ impl fmt::Debug for JsonAction {
     }
 }
 
-/// The answer to a call.
 #[derive(Debug, Clone)]
 pub enum ProviderReply {
     /// The outputs of an action and the call that undoes it.
@@ -84,7 +81,6 @@ impl ProviderReply {
 pub(crate) type ProgressSink = mpsc::Sender<Progress>;
 
 impl ProviderCall {
-    /// A call with the default timeout.
     pub const fn new(request: ProviderRequest) -> Self {
         Self { request, timeout: None, about: None }
     }

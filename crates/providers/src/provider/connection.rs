@@ -161,7 +161,6 @@ impl Connection {
         status.phase == Phase::Ready && status.open + usize::from(status.is_pinged) < most
     }
 
-    /// An error of this provider.
     pub(super) fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
         self.parts.settings.error(outcome, code, what)
     }
@@ -306,7 +305,6 @@ impl Connection {
         }
     }
 
-    /// Forgets a request that was not written.
     pub(super) fn forget(&self, id: CallId) {
         if let Some(pending) = self.pending.borrow_mut().as_mut() {
             pending.remove(&id);

@@ -29,8 +29,8 @@ const CLEAN: [&str; 17] = [
     "all_proxy",
 ];
 
-/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any
-/// suffix. The first three may have our login to the broker, and we set `X_PROVIDER_*` ourselves.
+/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any suffix.
+/// The first three may have our credentials for the broker, and we set `X_PROVIDER_*` ourselves.
 const NOT_FOR_PROVIDERS: [&str; 4] = ["CHORIA_*", "MCOLLECTIVE_*", "NATS_*", "X_PROVIDER_*"];
 
 /// How much of our environment a provider inherits.

@@ -42,7 +42,6 @@ pub enum ProviderEvent {
     Called(CallEnded),
     /// Bytes read and written.
     Transferred(u64, u64),
-    /// The load has changed.
     Load(Load),
 }
 
@@ -75,7 +74,7 @@ impl ProviderEvent {
     }
 }
 
-/// Logs a line of a process. A line about a host (a server being provisioned) gets it as its component.
+/// Logs a line of a process. A line about a server gets it as its component.
 fn log_line(provider: &str, process: ProcessId, line: &LogLine) {
     macro_rules! log {
         ($level:ident) => {
@@ -122,7 +121,6 @@ pub struct CallEnded {
 /// Receives the events. Called on the runner's thread; must not block.
 pub type ProviderSink = Arc<dyn Fn(ProviderEvent) + Send + Sync>;
 
-/// The state of a runner at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProviderSnapshot {
     pub ready: usize,

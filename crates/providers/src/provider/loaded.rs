@@ -23,7 +23,7 @@ struct CodeFile {
 /// Inode, size, and the seconds and nanoseconds of the last change.
 type FileStamp = (u64, u64, i64, i64);
 
-/// The paths have their links resolved. An equal file in another folder may import other modules.
+/// The paths have their links resolved. An equal file in another directory may import other modules.
 #[derive(PartialEq, Eq)]
 pub(super) enum FileVersion {
     Read(PathBuf, ProgramDigest),

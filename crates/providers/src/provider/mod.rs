@@ -117,7 +117,6 @@ impl ProviderHandle {
         ProviderRunner::new(Arc::clone(&self.parts), None)
     }
 
-    /// The actor that runs the provider.
     pub fn child(&self, policy: RestartPolicy) -> ChildSpec<ProviderRunner> {
         let parts = Arc::clone(&self.parts);
         ChildSpec::new(self.slot.clone(), policy, move |notice| {
@@ -142,7 +141,7 @@ impl ProviderHandle {
         &self.parts.settings.run
     }
 
-    /// The folder for relative paths in steps.
+    /// The directory for relative paths in steps.
     pub fn folder(&self) -> &Path {
         &self.parts.settings.folder
     }

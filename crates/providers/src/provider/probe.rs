@@ -23,7 +23,6 @@ const GRACE: Duration = Duration::from_millis(500);
 const REQUESTS: &[u8] =
     b"{\"id\":1,\"method\":\"describe\",\"params\":{}}\n{\"id\":2,\"method\":\"shutdown\",\"params\":{}}\n";
 
-/// The schema of a program.
 #[derive(Debug, Clone)]
 pub struct Probed {
     pub schema: Arc<Schema>,

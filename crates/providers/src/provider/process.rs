@@ -39,10 +39,8 @@ const MAX_MISSED_PINGS: u32 = 3;
 /// Progress reports extend a timeout to at most this multiple of it.
 const MAX_EXTENSION: u32 = 3;
 
-/// Why a process ended.
 #[derive(Debug)]
 pub(super) enum ProcessEnding {
-    /// A regular shutdown.
     Closed,
     /// A call could not be cancelled, so the process had to be replaced.
     Replaced(String),

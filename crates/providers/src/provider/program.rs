@@ -1,9 +1,9 @@
 //! Checks the program of a provider and starts it, or a builtin in its place.
 //!
-//! The site can pin a program to a digest, and limit which programs may start at all. Both are checked before
-//! every start. With `pin: copy`, the digest is computed from the bytes that go into a private copy, and that
-//! copy is started, so nobody can replace the program between check and start. A builtin runs as a future
-//! behind streams in memory.
+//! The operator can pin a program to a digest, and limit which programs may start at all. Both are checked before
+//! every start. With `pin: copy`, the digest is computed from the bytes that go into a private copy, and that copy is
+//! started, so nobody can replace the program between check and start. A builtin runs as a future behind streams in
+//! memory.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -144,8 +144,8 @@ pub(crate) async fn verify(settings: &ProviderSettings) -> Result<Verified, Call
     })
 }
 
-/// Builds the command line: the launcher that applies restrictions, the site's wrapper (such as a sandbox),
-/// and the program. Adds the variables that are always set.
+/// Builds the command line: the launcher that applies restrictions, the operator's wrapper (such as a sandbox), and
+/// the program. Adds the variables that are always set.
 pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) -> Launch {
     let mut command = launcher(&settings.confine)
         .into_iter()
@@ -175,7 +175,6 @@ pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) 
 
 const CHUNK: usize = 64 * 1024;
 
-/// A SHA-256 digest of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProgramDigest(pub [u8; 32]);
 
@@ -207,24 +206,18 @@ pub struct Trust {
     pub allowed: AllowedPrograms,
 }
 
-/// Why a program may not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// The file could not be read or copied.
     #[error("{} cannot be read", path.display())]
     Read { path: PathBuf, source: io::Error },
-    /// The digest is not the pinned one.
     #[error("{} has the SHA-256 digest {found}, but the provider's `sha256` setting is {expected}", path.display())]
     Mismatch { path: PathBuf, found: ProgramDigest, expected: ProgramDigest },
-    /// The program is outside of the allowed directory.
     #[error("{} is not in {}, the only directory from which providers may be started (`providers_dir`)", path.display(), directory.display())]
     Outside { path: PathBuf, directory: PathBuf },
-    /// The digest is not among the allowed ones.
     #[error("{} is not an allowed provider: add its SHA-256 digest {found} to `providers_allow`", path.display())]
     Denied { path: PathBuf, found: ProgramDigest },
 }
 
-/// A program that passed the checks.
 #[derive(Debug)]
 pub struct Verified {
     pub path: PathBuf,

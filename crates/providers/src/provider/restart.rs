@@ -7,7 +7,6 @@ use quartermaster_common::backoff::Backoff;
 use quartermaster_common::section;
 use tokio::time::Instant;
 
-/// Restarts of crashed processes.
 #[derive(Debug, Clone, Copy)]
 pub struct Restart {
     /// The first delay. It doubles with each further crash; the actual delay is a random part of it.
@@ -42,7 +41,6 @@ section! {
     window;
 }
 
-/// The recent crashes of a provider.
 #[derive(Debug, Default)]
 pub(crate) struct Crashes(VecDeque<Instant>);
 

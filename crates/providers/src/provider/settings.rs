@@ -25,8 +25,7 @@ use serde_json::Value as Json;
 
 use crate::builtin::Builtin;
 
-/// The entry in `providers` for the helper, the program that decides on each server's configuration, if it
-/// runs as a provider.
+/// The entry in `providers` for the helper, if it runs as a provider.
 pub const HELPER_PROVIDER: &str = "helper";
 /// Time window in which crashes of a helper are counted, and the pause after too many of them. It is short
 /// because servers soon make their next attempt.
@@ -156,7 +155,6 @@ choices! {
     pub enum SchemaProbe { "schema" => Schema, "describe" => Describe }
 }
 
-/// Whether a request asks for an undo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UndoForm {
     /// As the step specifies.
@@ -296,7 +294,6 @@ impl ProviderSettings {
         Self { name: name.into(), source: ProviderSource::Program(program.into()), ..Self::default() }
     }
 
-    /// Settings of a builtin with default limits.
     pub fn builtin(name: impl Into<String>, builtin: Builtin) -> Self {
         Self { name: name.into(), source: ProviderSource::Builtin(builtin), ..Self::default() }
     }
@@ -316,7 +313,6 @@ impl ProviderSettings {
         self.max_in_flight.map_or(DEFAULT_IN_FLIGHT, NonZeroUsize::get)
     }
 
-    /// An error of this provider.
     pub(super) fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
         CallError::host(outcome, code, format!("provider `{}`: {what}", self.name))
     }

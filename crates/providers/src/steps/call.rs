@@ -1,13 +1,11 @@
 //! One call of a step to its provider, with its attempts, and the interface through which it is made.
 //!
 //! A record is written before and after each attempt, so that the call can be finished after a crash. A later
-//! cycle can take the log of these records over, and the call then ends at its next write. All attempts use
-//! the same key.
+//! provisioning attempt can take the log of these records over, and the call then ends at its next write. All
+//! attempts use the same key.
 //!
-//! An error has one of three outcomes: `NotSent` (the provider never got the call), `Failed` (it has answered
-//! with the error) and `Unknown` (it was sent, but not answered). An unknown outcome is looked up by the
-//! call's key. If the provider doesn't support that, the call is repeated if the action is idempotent;
-//! otherwise an operator must check it.
+//! An unknown outcome is looked up by the call's key. If the provider doesn't support that, the call is repeated if
+//! the action is idempotent; otherwise an operator must check it.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -30,9 +28,10 @@ use crate::provider::{
 };
 
 const LOOKUP_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of lookups of a step that is still running. After that, it is left for a later cycle.
+/// Maximum number of lookups of a step that is still running. After that, it is left for a later provisioning
+/// attempt.
 const MAX_LOOKUPS: u32 = 30;
-/// Maximum number of failed lookups. After that, the step is left for a later cycle.
+/// Maximum number of failed lookups. After that, the step is left for a later provisioning attempt.
 const LOOKUP_TRIES: u32 = 4;
 /// Maximum number of repetitions of an idempotent action to find out its outcome.
 const MAX_REPEATS: u32 = 3;
@@ -64,7 +63,7 @@ pub(super) enum CallEnd {
     /// It is unknown whether the call was executed.
     Unknown {
         why: String,
-        /// True if the provider may know the outcome later. Otherwise, only an operator can find out.
+        /// Otherwise only an operator can find out the outcome.
         may_resolve_later: bool,
     },
     /// No further attempt may start.
@@ -116,11 +115,11 @@ impl PendingCall {
 }
 
 impl StepContext {
-    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if another cycle owns
-    /// the log now.
+    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if the log has another owner
+    /// now.
     pub(super) async fn call(&self, pending: &mut PendingCall) -> Option<CallEnd> {
         let is_undo = pending.undo_index.is_some();
-        // `attempts_made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
+        // `repeats` counts the attempts that only serve to learn an unknown outcome.
         let (mut attempts_made, mut repeats, mut last_error) = (0, 0, String::new());
         let mut sent = None;
 
@@ -312,7 +311,6 @@ const fn is_refusal(code: &ErrorCode) -> bool {
 /// A boxed future that is not `Send`.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// A provider call for a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepCall {
     pub step: String,
@@ -351,7 +349,7 @@ pub trait StepPort: Send + Sync {
     }
 }
 
-/// The providers of a site by their names in the configuration.
+/// The providers by their names in the configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Providers {
     handles: BTreeMap<String, ProviderHandle>,

@@ -1,4 +1,5 @@
-//! The `steps` section: the provider steps that run in each cycle, before and after a server is configured.
+//! The `steps` section: the provider steps that run in each provisioning attempt, before and after a server is
+//! configured.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::steps::{StepRetry, StepSpec, StepTemplate};
 const MAX_STEPS: usize = 64;
 
 section! {
-    /// The steps of a cycle, checked as far as possible without the providers' schemas.
+    /// The steps of an attempt, checked as far as possible without the providers' schemas.
     #[derive(Debug)]
     pub struct StepsConfig {
         /// Steps that run before the server receives its configuration, in the listed order.
@@ -129,7 +130,6 @@ impl StepConfig {
     }
 }
 
-/// An invalid value in a step.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid setting `{key}`: {what}")]
 pub struct StepError {

@@ -5,8 +5,8 @@
 //! order restores the `Ledger`. Attributes, outputs and undos are encrypted there, so they can be unreadable
 //! while the rest is known.
 //!
-//! `entries` has each step at most once, and in the order of completion, because steps are undone in the
-//! reverse order. Only the owner of a `StepLog` can write to it, so a cycle that was replaced can't. An
+//! `entries` has each step at most once, and in the order of completion, because steps are undone in the reverse
+//! order. Only the owner of a `StepLog` can write to it, so a provisioning attempt that was replaced can't. An
 //! operator's decision is the one exception.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,6 @@ pub struct Ledger {
     entries: Vec<StepEntry>,
 }
 
-/// A step that was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepEntry {
     pub step: String,
@@ -61,7 +60,6 @@ pub enum EntryState {
 /// The calls that undo a step, in order; `None` if they can't be read from the journal.
 pub(crate) type Undos = Option<Vec<UndoEntry>>;
 
-/// A call that undoes a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UndoEntry {
     pub call: Invocation,
@@ -94,7 +92,6 @@ pub struct UnresolvedStep {
     pub why: UnresolvedReason,
 }
 
-/// Why something was not undone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UnresolvedReason {
     /// It is unknown whether the step was executed.
@@ -137,7 +134,6 @@ impl std::fmt::Display for UnresolvedStep {
 }
 
 impl Ledger {
-    /// Computes the ledger from these records.
     pub fn of<'r>(records: impl IntoIterator<Item = &'r LedgerRecord>) -> Self {
         let mut ledger = Self::default();
         for record in records {
@@ -263,7 +259,6 @@ impl Ledger {
         }
     }
 
-    /// The id of the run.
     pub fn run(&self) -> &str {
         &self.run
     }
@@ -288,7 +283,6 @@ impl Ledger {
         &self.entries
     }
 
-    /// Returns a step that was sent.
     pub fn entry(&self, step: &str) -> Option<&StepEntry> {
         self.entries.iter().find(|entry| entry.step == step)
     }
@@ -370,13 +364,12 @@ struct OwnedLedger {
     ledger: Ledger,
 }
 
-/// A ledger with an owner, such as the number of a cycle (one attempt to provision a server). Clones share
-/// it. The lock is never held for longer than it takes to read or copy the data.
+/// A ledger with an owner, such as the number of a provisioning attempt. Clones share it. The lock is never held for
+/// longer than it takes to read or copy the data.
 #[derive(Debug, Clone, Default)]
 pub struct StepLog(Arc<Mutex<OwnedLedger>>);
 
 impl StepLog {
-    /// Creates a log from an existing ledger.
     pub fn of(ledger: Ledger) -> Self {
         Self(Arc::new(Mutex::new(OwnedLedger { owner: 0, ledger })))
     }
@@ -385,12 +378,13 @@ impl StepLog {
         self.0.lock()
     }
 
-    /// Changes the owner. Only the owner may write, so a cycle that was replaced but is still running can't.
+    /// Changes the owner. Only the owner may write, so a provisioning attempt that was replaced but is still running
+    /// can't.
     pub fn give_to(&self, owner: u64) {
         self.lock().owner = owner;
     }
 
-    /// Applies a record. Returns false if another cycle owns the log.
+    /// Applies a record. Returns false if the log has another owner.
     pub fn write(&self, owner: u64, record: &LedgerRecord) -> bool {
         let mut log = self.lock();
         let is_ours = log.owner == owner;
@@ -409,7 +403,6 @@ impl StepLog {
         self.lock().owner == owner
     }
 
-    /// Returns a copy of the ledger.
     pub fn ledger(&self) -> Ledger {
         self.lock().ledger.clone()
     }

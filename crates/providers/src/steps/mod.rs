@@ -54,7 +54,6 @@ pub type StopCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 /// Called for each record after it is written.
 pub type RecordObserver = Arc<dyn Fn(&LedgerRecord, &Ledger) + Send + Sync>;
 
-/// The configuration of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepSpec {
     pub name: String,
@@ -75,7 +74,6 @@ pub struct StepSpec {
     pub ignore_failure: bool,
 }
 
-/// Result of the steps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepsOutcome {
     /// All steps succeeded, were skipped, or failed with `ignore_failure`.
@@ -91,10 +89,8 @@ pub enum StepsOutcome {
     Stopped,
 }
 
-/// Result of an undo.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct UndoResult {
-    /// Number of successful undo calls.
     pub undone: usize,
     /// What could not be undone.
     pub left: Vec<UnresolvedStep>,
@@ -104,14 +100,12 @@ pub struct UndoResult {
     pub stopped: bool,
 }
 
-/// What the steps of one run need.
 #[derive(Clone)]
 pub struct StepContext {
     pub port: Arc<dyn StepPort>,
     /// What the records say so far. Only its current owner can add to it.
     pub log: StepLog,
-    /// The number of the cycle, that is, of this attempt to provision the server. A cycle that replaces it
-    /// takes the log over.
+    /// The number of the provisioning attempt. An attempt that replaces it takes the log over.
     pub owner: u64,
     pub write: WriteRecord,
     pub stops: StopCheck,
@@ -123,7 +117,7 @@ pub struct StepContext {
 }
 
 impl StepContext {
-    /// Writes a record. Returns false if another cycle owns the log now; this one must then stop.
+    /// Writes a record. Returns false if the log has another owner now; the caller must then stop.
     pub async fn write(&self, record: LedgerRecord) -> bool {
         if !self.log.write(self.owner, &record) {
             return false;
@@ -151,8 +145,8 @@ impl StepContext {
         false
     }
 
-    /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to,
-    /// besides the outputs of earlier steps. Returns `None` if another cycle owns the log now.
+    /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to, besides
+    /// the outputs of earlier steps. Returns `None` if the log has another owner now.
     pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
         self.run_after(specs, roots, &EarlierRun::default()).await
     }
@@ -210,7 +204,6 @@ impl StepContext {
             match self.call(&mut pending).await? {
                 CallEnd::Stopped => return Some(StepsOutcome::Stopped),
                 CallEnd::Failed(error) if !spec.ignore_failure => return Some(failed(error, false)),
-                // `may_resolve_later`: the provider may yet learn the outcome, so no operator is needed.
                 CallEnd::Unknown { why, may_resolve_later } if !spec.ignore_failure => {
                     return Some(failed(why, !may_resolve_later));
                 }
@@ -267,9 +260,8 @@ impl StepContext {
         }))
     }
 
-    /// Undoes all steps, newest first. Steps with an unknown outcome are resolved first. `tries` is the
-    /// maximum number of attempts per call; `why` is recorded as the reason. Returns `None` if another cycle
-    /// owns the log now.
+    /// Undoes all steps, newest first. Steps with an unknown outcome are resolved first. `tries` is the maximum
+    /// number of attempts per call; `why` is recorded as the reason. Returns `None` if the log has another owner now.
     pub async fn undo(&self, why: &str, tries: u32) -> Option<UndoResult> {
         let is_new = self.log.look(|ledger| ledger.undo_reason().is_none() && !ledger.is_empty());
         if is_new && !self.write(LedgerRecord::Undoing { why: why.to_owned() }).await {

@@ -154,7 +154,6 @@ impl LedgerRecord {
         Some(record)
     }
 
-    /// The record's step, if it belongs to one.
     pub fn step(&self) -> Option<&str> {
         match self {
             Self::Sent { step, .. }

@@ -22,9 +22,9 @@ pub async fn continue_run(
     }
 }
 
-/// Takes the step at which the run has failed out of the ledger, so that [`StepContext::run`] sends it again. If
-/// the provider has returned calls that clean up after the failure, they come first, each up to `tries` times.
-/// The run can go on after `AllDone`. Returns `None` if another cycle owns the log now.
+/// Takes the step at which the run has failed out of the ledger, so that [`StepContext::run`] sends it again. If the
+/// provider has returned calls that clean up after the failure, they come first, each up to `tries` times. The run
+/// can go on after `AllDone`. Returns `None` if the log has another owner now.
 async fn reopen_failed_step(context: &StepContext, specs: &[StepSpec], tries: u32) -> Option<StepsOutcome> {
     let failure = |ledger: &Ledger, spec: &StepSpec| match &ledger.entry(&spec.name)?.state {
         EntryState::Failed { clean, error, undo } if !spec.ignore_failure => {

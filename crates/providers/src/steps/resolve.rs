@@ -1,5 +1,5 @@
-//! Works out what a step would ask of its provider. Runs, plans and rehearsals all use this, with the values that
-//! they know.
+//! Works out what a step would ask of its provider. Runs, plans and preflight checks all use this, with the values
+//! that they know.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! When a step's call to its provider program is made again, and after what delay. A failed step is only
-//! repeated if it had no effect.
+//! When a step's call to its provider is made again, and after what delay. A failed step is only repeated if it had
+//! no effect.
 
 use std::time::Duration;
 

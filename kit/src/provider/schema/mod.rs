@@ -91,7 +91,7 @@ pub struct AttrSchema {
     pub description: String,
     /// Values are masked wherever they are shown.
     pub sensitive: bool,
-    /// Relative paths are resolved against the folder of the file that contains them.
+    /// Relative paths are resolved against the directory of the file that contains them.
     pub is_path: bool,
     /// Why the attribute should no longer be used.
     pub deprecated: Option<String>,

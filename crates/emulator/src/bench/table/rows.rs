@@ -7,7 +7,7 @@ use super::columns::{
 };
 use crate::bench::{BenchSetting, StagingMode};
 
-/// Servers that are provisioned before a measurement without the login `fleet`, as many as in `bench`.
+/// Servers that are provisioned before a measurement without the fleet connection, as many as in `bench`.
 const WARM_UP: usize = 50;
 /// How long the helper of the table `slow-helper` waits, as if for another service.
 const HELPER_DELAY: Duration = Duration::from_millis(200);
@@ -73,7 +73,7 @@ impl FigureTable {
     pub(super) fn rows(self, servers: usize) -> Vec<FigureRow> {
         use Measured::{Choria, Current, Older};
 
-        // The settings of `init`, after staging has raised its limit.
+        // The settings of `init`, after the canary rollout has raised its limit.
         let init = BenchSetting {
             servers,
             connections: 1,

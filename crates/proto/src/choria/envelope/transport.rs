@@ -1,7 +1,7 @@
 //! The outermost layer of a Choria message, in both generations of the protocol: routing headers, and the
 //! secure layer in base64.
 //!
-//! `insert_base64` puts content into the first empty string of a JSON text, so no field before `data` may be empty.
+//! [`insert_base64`] fills the first empty string of a JSON text, so no field before `data` may be empty.
 
 use std::borrow::Cow;
 

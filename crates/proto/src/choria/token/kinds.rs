@@ -1,7 +1,7 @@
 //! The three kinds of tokens: of a server that wants to be provisioned (provisioning.jwt), of a provisioned
 //! server, and of a client such as the provisioner itself.
 //!
-//! Each reader checks the token's purpose, so that one kind can't pass for another with the same signer. The
+//! Each reader checks the token's purpose, so that one kind can't pass for another with the same signing key. The
 //! `parse_` functions check neither its signature nor its times.
 //!
 //! The organisation's issuer signs tokens itself, or allows a chain issuer to. A token from the latter is
@@ -94,8 +94,7 @@ impl ProvisioningClaims {
         Ok(read)
     }
 
-    /// The claims as JSON for the helper, the site's program that decides on a server's configuration:
-    /// compact, in the order of the Choria Provisioner, without empty claims.
+    /// The claims as JSON for the helper: compact, in the order of the Choria Provisioner, without empty claims.
     ///
     /// # Errors
     /// Never fails in practice: these types can always be encoded.
@@ -199,7 +198,7 @@ impl ServerClaims {
 /// Verifies a server token. `key` must have signed it directly or, if it is the organisation issuer's Ed25519
 /// key, through a chain issuer.
 pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<ServerClaims, TokenError> {
-    // The unverified claims only serve to find the signer's key, whose chain `signing_key_of` verifies.
+    // The unverified claims only serve to find the signing key, whose chain `signing_key_of` verifies.
     let issuer: StandardClaims = decode_unverified(jwt)?.read()?;
     if issuer.tcs.is_some() && !issuer.is_chained() {
         return Err(TokenError::Chain(ChainError::NotChained));

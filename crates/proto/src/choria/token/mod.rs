@@ -121,7 +121,6 @@ pub enum TokenError {
     KeyFile(#[source] PemError),
     #[error("token of {bytes} bytes is longer than {} bytes", MAX_TOKEN)]
     TooLong { bytes: usize },
-    /// The text is not a JSON Web Token.
     #[error("token is malformed: {what}")]
     Malformed { what: &'static str },
     /// The configured key doesn't support the token's algorithm.
@@ -132,7 +131,6 @@ pub enum TokenError {
         /// The algorithms that the configured key supports.
         expected: &'static str,
     },
-    /// The configured key didn't create the signature.
     #[error("token signature does not match the configured key")]
     Signature,
     #[error("token has no claim `{claim}`")]
@@ -150,12 +148,10 @@ pub enum TokenError {
     Expired { at: i64, now: i64 },
     #[error("token is not yet valid: it is valid from {}, and the current time is {}", rfc3339(*.from), rfc3339(*.now))]
     NotYetValid { from: i64, now: i64 },
-    /// The configured verification key is invalid.
     #[error(
         "verification key is neither a PEM certificate, a PEM public key, nor 64 hexadecimal digits: {what}"
     )]
     Key { what: &'static str },
-    /// The chain of trust is invalid.
     #[error("token's chain of trust is invalid")]
     Chain(#[source] ChainError),
 }

@@ -22,7 +22,6 @@ use super::certificate::{date, parse};
 use super::token::shown;
 use x509_parser::prelude::X509Certificate;
 
-/// Why Choria would refuse a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainRefusal {
     #[error("a certificate in the chain is malformed: replace that certificate")]
@@ -104,7 +103,7 @@ fn parse_all(chain: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, ChainRefusal
 /// Which certificates of servers a broker accepts from a CA. Nothing has to be signed to find that out.
 #[derive(Debug, Clone)]
 pub struct SignerScope {
-    /// Each way to a root. There is at least one.
+    /// Each path to a root. There is at least one.
     paths: Vec<ScopePath>,
 }
 
@@ -113,7 +112,7 @@ struct ScopePath {
     /// The name constraints of each CA on the path.
     limits: Vec<NameLimits>,
     expires: i64,
-    /// The verdict on a certificate that names no policy.
+    /// The result for a certificate that names no policy.
     without_policy: Result<(), ChainRefusal>,
 }
 
@@ -146,7 +145,7 @@ impl SignerScope {
         Ok(Self { paths: accepted(results)? })
     }
 
-    /// When its last way to a root ends, in Unix seconds.
+    /// When its last path to a root ends, in Unix seconds.
     pub fn expires(&self) -> i64 {
         self.paths.iter().map(|path| path.expires).max().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Finds the ways from a certificate to a root. There are several if a CA was renewed or cross-signed.
+//! Finds the paths from a certificate to a root. There are several if a CA was renewed or cross-signed.
 //!
 //! The search follows Go's `crypto/x509`, in order to predict whether Choria accepts the certificate.
 

@@ -1,8 +1,4 @@
-//! What a server needs in order to log in with a certificate.
-//!
-//! A helper's reply is judged before it is sent. `warn` adds a warning. `refuse_if_network_known` adds an error if we know the
-//! network from choria.cfg, our own login, and `refuse_on_own_brokers` only if the server is also sent to our own
-//! brokers. Otherwise both warn.
+//! Checks that a helper's reply has what a server needs in order to authenticate with a certificate.
 
 use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
 use crate::choria::authority::CertificateUse;

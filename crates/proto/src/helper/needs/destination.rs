@@ -1,11 +1,10 @@
-//! Whether the configuration that a helper program has chosen for a server (its reply) names the brokers that
-//! we use ourselves. Only then do we know which credentials they accept, and can treat a mismatch as an
-//! error.
+//! Whether a helper's reply names the brokers that we use ourselves. Only then do we know which credentials they
+//! accept, and can treat a mismatch as an error.
 
 use super::{BROKERS, SRV_DOMAIN, list, setting, uses_srv};
 use crate::helper::HelperReply;
 
-/// The brokers that our own login is for.
+/// The brokers that our own credentials are for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnBrokers {
     /// Hosts and ports. An IPv6 address has no brackets.

@@ -14,7 +14,7 @@ const REPROVISION_POLICY: &str = "choria_provision.policy";
 const ENABLE_DEFAULT: &str = "plugin.actionpolicy.enable_default";
 const OPEN: &str = "policy default allow\n";
 
-/// How a server decides who may call it back.
+/// How a server decides who may reprovision it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ReprovisionAuthority {
     /// Like this policy, whatever its settings are.
@@ -26,7 +26,7 @@ pub enum ReprovisionAuthority {
     Unknown,
 }
 
-/// A login, as far as it is known.
+/// One of our client identities, as far as it is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyCaller {
     pub id: Option<String>,
@@ -157,7 +157,7 @@ impl HelperReply {
         }
     }
 
-    /// Whether a server with this configuration obeys action policies.
+    /// Whether a server with this configuration applies action policies.
     pub fn uses_action_policies(&self) -> bool {
         self.authorization_provider().as_deref() == Some("action_policy")
     }

@@ -14,11 +14,8 @@ const NEEDS_LIST: &str = "the first argument of `contains` must be a list; use `
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepFunction {
-    /// `lower(TEXT)`.
     Lower,
-    /// `split(SEPARATOR, TEXT)`.
     Split,
-    /// `contains(LIST, VALUE)`.
     Contains,
     /// `[N]` after a call.
     Item(usize),
@@ -26,7 +23,6 @@ pub enum StepFunction {
     CellEquals,
     /// A cell of an inventory as true or false, or null if it is empty. Rules use it in conditions.
     CellFlag,
-    /// `slug(TEXT)`.
     Slug,
 }
 

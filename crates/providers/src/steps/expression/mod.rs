@@ -3,8 +3,8 @@
 //! `parse.rs` reads them. While some of the referenced values are only known by their type, the result is a
 //! [`PartialValue`] (`partial.rs`), so types can be checked before any step runs.
 //!
-//! A reference begins with a *root*, such as `server` (the server being provisioned), `helper` (the decision
-//! on its configuration) or `steps` (the outputs of the provider actions that ran before).
+//! A reference begins with a *root*, such as `server`, `helper` (the response for that server) or `steps` (the
+//! outputs of earlier steps).
 
 mod cell;
 mod function;
@@ -204,7 +204,6 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Creates a scope with these values of `server` and `helper`.
     pub fn known(roots: Members) -> Self {
         let roots = roots.into_iter().map(|(name, value)| (name, PartialValue::Known(value)));
         Self { roots: roots.collect(), steps: BTreeMap::new() }

@@ -12,12 +12,9 @@ use super::{Checked, collect, complain, map_items, map_members};
 /// Maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
 
-/// A value, as far as it is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PartialValue {
-    /// The whole value is known.
     Known(Value),
-    /// Only the type is known.
     Unknown(Type),
     /// A list with at least one item that isn't completely known.
     List(Vec<PartialValue>),
@@ -39,7 +36,6 @@ impl PartialValue {
         known.map_or(Self::Object(members), |members| Self::Known(members.into()))
     }
 
-    /// Returns the value if it is completely known.
     pub const fn known(&self) -> Option<&Value> {
         if let Self::Known(value) = self { Some(value) } else { None }
     }
@@ -158,7 +154,6 @@ const fn may_convert(from: &Type, to: &Type) -> bool {
     )
 }
 
-/// Why a reference has no value.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LookupError {
     #[error("this value does not exist")]

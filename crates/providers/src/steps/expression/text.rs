@@ -5,7 +5,6 @@
 
 use super::StepTemplate;
 
-/// A piece of a string.
 pub(super) enum Piece {
     /// Never empty when it is parsed, and never next to another one.
     Literal(String),
@@ -13,7 +12,6 @@ pub(super) enum Piece {
     Expression { value: StepTemplate, trims_before: bool, trims_after: bool },
 }
 
-/// Appends text to a string.
 pub(super) fn push_literal(pieces: &mut Vec<Piece>, text: &str) {
     match pieces.last_mut() {
         Some(Piece::Literal(last)) => last.push_str(text),

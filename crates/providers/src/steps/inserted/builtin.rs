@@ -38,7 +38,7 @@ pub(crate) fn check_attributes(attrs: &TracedValue<'_>) -> Result<(), InsertionE
     for (name, value) in attrs.members() {
         let place = name.as_str();
         match place {
-            // A whole path has no folder before it to leave, and `builtin/file` keeps it below its root.
+            // A whole path has no directory before it to leave, and `builtin/file` keeps it below its root.
             "path" => value.check(place, |it| if it.is_whole() { Ok(()) } else { it.check_path_part() })?,
             "content" | "line" => value.check(place, check_content)?,
             "command" | "undo" => check_command(place, &value.texts())?,
@@ -74,7 +74,7 @@ fn input_kind(attrs: &TracedValue<'_>) -> ReadAs {
     last.and_then(interpreter).map_or(ReadAs::Data, |(kind, _)| kind)
 }
 
-/// Without its folder and version.
+/// Without its directory and version.
 fn program_name(word: &str) -> &str {
     word.rsplit('/').next().unwrap_or(word).trim_end_matches(|c: char| c.is_ascii_digit() || c == '.')
 }

@@ -109,13 +109,13 @@ impl Insertion<'_> {
         self.refuse(destination, |c| c.is_whitespace() || c.is_control() || syntax.contains(c))
     }
 
-    /// A value may be the folder with which a path begins. Further on, it stays in its folder.
+    /// A value may be the directory with which a path begins. Further on, it stays in its directory.
     pub fn check_path(self) -> InsertionResult {
         if self.before.is_empty() { Ok(()) } else { self.check_path_part() }
     }
 
     /// No value may form `..`, alone or with the text around it. Only the site's values may add or leave out
-    /// folders.
+    /// directories.
     pub fn check_path_part(self) -> InsertionResult {
         const SEPARATORS: [char; 2] = ['/', '\\'];
         let name = self.between(&SEPARATORS).text();

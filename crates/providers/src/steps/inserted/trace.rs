@@ -171,8 +171,8 @@ fn is_from_site(reference: &StepReference) -> bool {
         None => true,
         // The claims of its provisioning token, which the site has signed.
         Some([Segment::Key(member), ..]) if member == "jwt" => true,
-        // We check the certificate request and its key, and write their PEM ourselves. Only the folder
-        // `ssldir` is the server's text.
+        // We check the certificate request and its key, and write their PEM ourselves. Only the directory `ssldir` is
+        // the server's text.
         Some([Segment::Key(member), Segment::Key(part)]) => member == "csr" && part != "ssldir",
         Some(_) => false,
     }
