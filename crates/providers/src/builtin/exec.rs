@@ -1,7 +1,7 @@
 //! `builtin/exec`: runs a program and waits for its end.
 //!
-//! The command in `undo` is not run now. It is returned as another call of the same action, which the caller makes if the
-//! step has to be reversed.
+//! The command in `undo` is not run now. It is returned as another call of the same action, which the caller makes if
+//! the step has to be reversed.
 
 use std::time::Duration;
 

@@ -48,8 +48,8 @@ async fn reopen_failed_step(context: &StepContext, specs: &[StepSpec], tries: u3
             CallEnd::Done => {}
             CallEnd::Stopped => return Some(StepsOutcome::Stopped),
             CallEnd::Failed(error) => return Some(StepsOutcome::Failed { step, error, unknown: false }),
-            CallEnd::Unknown { why, later } => {
-                return Some(StepsOutcome::Failed { step, error: why, unknown: !later });
+            CallEnd::Unknown { why, may_resolve_later } => {
+                return Some(StepsOutcome::Failed { step, error: why, unknown: !may_resolve_later });
             }
         }
     }

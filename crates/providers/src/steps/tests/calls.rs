@@ -97,7 +97,7 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
             let word = if clean.load(Ordering::Relaxed) { "clean" } else { "failed" };
             format!("{word} {}", error.trim_end_matches(": x"))
         }
-        CallEnd::Unknown { later, .. } => format!("unknown, later {later}"),
+        CallEnd::Unknown { may_resolve_later, .. } => format!("unknown, later {may_resolve_later}"),
         CallEnd::Stopped => "stopped".to_owned(),
     };
 
