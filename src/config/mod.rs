@@ -2,19 +2,19 @@
 //! and the commands load them the same way.
 //!
 //! Each key of the YAML file is defined once, as a field of a struct in `settings` or `sections`, or in the
-//! settings of the part that uses it; [`quartermaster_common::config`] explains how. `rules` checks combinations
+//! settings of the part that uses it; [`quartermaster_common::config`] explains how. `combinations` checks combinations
 //! of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its values. `loading`
 //! runs all of these.
 
 mod admission;
 mod callers;
 pub mod choria_cfg;
-mod decisions;
+mod combinations;
+mod connection;
 mod facts;
 mod fleet;
 pub mod keys;
 pub(crate) mod loading;
-mod login;
 mod network;
 mod networks;
 mod pattern;
@@ -22,7 +22,7 @@ mod pattern;
 mod providers_tests;
 #[cfg(test)]
 mod recorded_tests;
-mod rules;
+mod rules_and_certificates;
 mod schema;
 pub(crate) mod sections;
 pub(crate) mod settings;
@@ -37,10 +37,10 @@ mod written;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::connection::load_connection;
 pub(crate) use self::fleet::FleetConfig;
 pub(crate) use self::keys::default_file;
 pub use self::loading::load;
-pub(crate) use self::login::load_login;
 pub(crate) use self::networks::NetworkConfig;
 pub(crate) use self::schema::SECRET_KEYS;
 pub(crate) use self::sections::{

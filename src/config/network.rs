@@ -19,7 +19,7 @@ use quartermaster_proto::choria::{Generation, Identity};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::callers::certified_name;
-use super::choria_cfg::{ChoriaCfg, may_be_password, without_login};
+use super::choria_cfg::{ChoriaCfg, may_be_password, without_credentials};
 use crate::config::settings::Config;
 use crate::machine::SystemContext;
 
@@ -497,8 +497,8 @@ fn usable_name(text: &str) -> String {
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
     // The login is dropped before the path, because a password may contain `/`, `?` and `#`.
     let host_port = match text.split_once("://") {
-        Some((_, rest)) => without_login(rest).split(['/', '?', '#']).next().unwrap_or_default(),
-        None => without_login(text),
+        Some((_, rest)) => without_credentials(rest).split(['/', '?', '#']).next().unwrap_or_default(),
+        None => without_credentials(text),
     };
     let shown = format!("{host_port:?}");
 

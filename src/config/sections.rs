@@ -118,13 +118,16 @@ pub struct Brokers(pub Vec<ServerAddress>);
 impl Brokers {
     pub fn parse(text: &str) -> Result<Self, ServerAddressError> {
         let addresses = text.split(',').filter(|one| !one.trim().is_empty()).map(ServerAddress::parse);
-        addresses.collect::<Result<Vec<_>, _>>().map(Self).map_err(|error| login_error(text).unwrap_or(error))
+        addresses
+            .collect::<Result<Vec<_>, _>>()
+            .map(Self)
+            .map_err(|error| credentials_error(text).unwrap_or(error))
     }
 }
 
 /// The error for a list of addresses that has a login. A password may contain commas, so the error for a
 /// single item could quote a part of it. This one only shows the host after the last `@`.
-fn login_error(list: &str) -> Option<ServerAddressError> {
+fn credentials_error(list: &str) -> Option<ServerAddressError> {
     let (_, rest) = list.rsplit_once('@')?;
     let host = rest.split(',').next()?;
     ServerAddress::parse(&format!("user@{host}")).err()

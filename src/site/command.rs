@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
 use quartermaster_actors::broker::ServerAddress;
+use quartermaster_common::address::without_credentials;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
-use quartermaster_common::login::without_login;
 
 use super::description::{address, host, operator};
 use super::install::{InstallArgs, install};
@@ -97,11 +97,11 @@ pub(crate) fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut O
             settings.iter().try_for_each(|setting| set(&mut site.description, setting))
         }),
         SiteCommand::Add(MemberArgs { kind, names }) => change(args, invitations, |site| {
-            refuse_logins(*kind, names)?;
+            refuse_credentials(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
         }),
         SiteCommand::Remove(MemberArgs { kind, names }) => change(args, invitations, |site| {
-            refuse_logins(*kind, names)?;
+            refuse_credentials(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
         }),
         SiteCommand::Rename { kind, old, new } => change(args, invitations, |site| {
@@ -145,14 +145,14 @@ fn show(args: &FolderArgs) -> Result<String, SiteError> {
 }
 
 fn set(description: &mut Description, setting: &str) -> Result<(), String> {
-    let (key, value) = setting
-        .split_once('=')
-        .ok_or_else(|| format!("write KEY=VALUE, such as service=true, not {:?}", without_login(setting)))?;
+    let (key, value) = setting.split_once('=').ok_or_else(|| {
+        format!("write KEY=VALUE, such as service=true, not {:?}", without_credentials(setting))
+    })?;
     description.set(&key.trim().replace('-', "_"), value).map_err(|error| error.to_string())
 }
 
 /// Names are split at commas, so the error about one of them could quote a part of a password.
-fn refuse_logins(kind: MemberKind, names: &[String]) -> Result<(), String> {
+fn refuse_credentials(kind: MemberKind, names: &[String]) -> Result<(), String> {
     if matches!(kind, MemberKind::Broker) && names.iter().any(|name| name.contains('@')) {
         return Err("write brokers as HOST or HOST:PORT, without user and password".to_owned());
     }

@@ -59,19 +59,19 @@ pub(super) struct InstallArgs {
 }
 
 /// The folder in which a configuration of Choria expects its key.
-pub(super) fn login_folder(text: &str) -> Option<&Path> {
-    login_key(text)?.parent().filter(|folder| folder.is_absolute())
+pub(super) fn key_directory(text: &str) -> Option<&Path> {
+    key_path(text)?.parent().filter(|folder| folder.is_absolute())
 }
 
-fn login_key(text: &str) -> Option<&Path> {
+fn key_path(text: &str) -> Option<&Path> {
     let keys = ["plugin.security.choria.seed_file", "plugin.security.file.key"];
     keys.into_iter().find_map(|key| settings::value(text, key)).map(Path::new)
 }
 
 /// The folder that the provisioner's files in `folder` are made for, if that is another one.
 pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
-    let login = read_lossy(&folder.join("choria.cfg")).ok()?;
-    let home = login_folder(&login)?;
+    let choria_cfg = read_lossy(&folder.join("choria.cfg")).ok()?;
+    let home = key_directory(&choria_cfg)?;
 
     let is_used_in_place = home.canonicalize().ok() == folder.canonicalize().ok();
     if is_used_in_place { None } else { Some(home.to_owned()) }
@@ -79,8 +79,8 @@ pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
 
 /// The provisioner.yaml of a site if its key is usable on this machine, otherwise the login of an admin.
 pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
-    let login = read_lossy(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
-    if login_key(&login).is_none_or(|key| File::open(key).is_ok()) {
+    let choria_cfg = read_lossy(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
+    if key_path(&choria_cfg).is_none_or(|key| File::open(key).is_ok()) {
         return configuration;
     }
 
@@ -442,9 +442,9 @@ fn operators(folder: &Path) -> Description {
 /// Whether this is a file that the site makes and nobody edits: a key, a login or the list of operators.
 fn is_credential(name: &str) -> bool {
     let Some((stem, ending)) = name.rsplit_once('.') else { return false };
-    let is_login =
+    let is_key_or_token =
         ["provisioner", "signer", "fleet"].contains(&stem) && ["jwt", "seed", "pem", "key"].contains(&ending);
-    is_login || name == "operators.json"
+    is_key_or_token || name == "operators.json"
 }
 
 /// Whether it is a configuration that sets no more than that of the package.

@@ -32,10 +32,10 @@ pub(super) struct SiteOperator {
 impl SiteOperator {
     /// The files of the login, without their endings.
     pub(super) fn stem(&self) -> String {
-        format!("{}/{}", self.folder, self.login())
+        format!("{}/{}", self.folder, self.file_stem())
     }
 
-    pub(super) const fn login(&self) -> &'static str {
+    pub(super) const fn file_stem(&self) -> &'static str {
         match self.role {
             OperatorRole::Admin => "admin",
             OperatorRole::Reader => "reader",

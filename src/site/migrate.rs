@@ -15,18 +15,18 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
+use super::credentials::IMAGE_TOKEN;
 use super::description::{address, host, written};
 use super::files::{digest, unusable};
-use super::install::login_folder;
+use super::install::key_directory;
 use super::layout::{BROKER_DATA, SERVICE_FOLDER};
-use super::logins::IMAGE_TOKEN;
 use super::merge::{settings, yaml};
 use super::operators::RULES;
 use super::state::SecretText;
 use super::{Description, Files, Shared, Site, SiteError, callers, keys, texts};
 use crate::config::INITIALISED_FILE;
 
-const LOGIN: &str = "provisioner/choria.cfg";
+const CHORIA_CFG: &str = "provisioner/choria.cfg";
 /// The digests of the files in `image/` that `init` wrote before sites had descriptions.
 const RELEASED_IMAGE: [&str; 3] = [
     "99ece6bd65ced83a469eae7e578f7587fb92e26865806e6a7939c69ab7404978",
@@ -61,15 +61,15 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     let configuration = yaml::values(&site.files.read(INITIALISED_FILE)?).map_err(|error| {
         unusable(Path::new(INITIALISED_FILE), format!("line {}: {error}", error.place.line))
     })?;
-    let login = site.files.read(LOGIN)?;
+    let choria_cfg = site.files.read(CHORIA_CFG)?;
 
-    site.description = describe(&site.files, &configuration, &login)?;
+    site.description = describe(&site.files, &configuration, &choria_cfg)?;
     site.shared = shared_values(site, &configuration)?;
     follow_edited_secrets(site)?;
 
-    let origin = original_folder(site, &login)?;
+    let origin = original_folder(site, &choria_cfg)?;
     let default_home = site.description.provisioner_home(&origin);
-    let home = login_folder(&login).map(|folder| folder.display().to_string());
+    let home = key_directory(&choria_cfg).map(|folder| folder.display().to_string());
     site.description.provisioner_folder = home.filter(|home| *home != default_home);
 
     adopt_brokers(site, &origin)?;
@@ -115,29 +115,29 @@ fn check_folder(site: &Site) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Works out the description from the values of provisioner.yaml and the text of choria.cfg (`login`).
-fn describe(files: &Files, configuration: &Value, login: &str) -> Result<Description, SiteError> {
+/// Works out the description from the values of provisioner.yaml and the text of choria.cfg (`choria_cfg`).
+fn describe(files: &Files, configuration: &Value, choria_cfg: &str) -> Result<Description, SiteError> {
     let root = files.get("provisioner/ca.pem")?.and_then(|pem| CertificateFacts::first(&pem)?.common_name);
     // `broker/` may have been moved to its machine, but the name of the root still shows who made the CA.
     let has_own_brokers = files.path("broker").is_dir() || root.as_deref() == Some(keys::ROOT_NAME);
 
     let mut description = Description {
-        certificates: settings::value(login, "plugin.security.provider") != Some("choria"),
+        certificates: settings::value(choria_cfg, "plugin.security.provider") != Some("choria"),
         joined: files.has("broker/additions.conf") || !has_own_brokers,
         vault: text(configuration, "/certificates/vault/address").map(str::to_owned),
         admission: configuration.get("admission").is_some_and(Value::is_object),
-        service: login_folder(login) == Some(Path::new(SERVICE_FOLDER)),
+        service: key_directory(choria_cfg) == Some(Path::new(SERVICE_FOLDER)),
         ..Description::default()
     };
     if let Some(listen) = text(configuration, "/listen").and_then(|text| text.parse().ok()) {
         description.listen = listen;
     }
 
-    let brokers = settings::value(login, "plugin.choria.middleware_hosts").unwrap_or_default();
+    let brokers = settings::value(choria_cfg, "plugin.choria.middleware_hosts").unwrap_or_default();
     let parsed = description.set("brokers", brokers);
     if parsed.is_err() || description.brokers.is_empty() {
         return Err(unusable(
-            Path::new(LOGIN),
+            Path::new(CHORIA_CFG),
             "it has no valid broker addresses; list the brokers in \
              `plugin.choria.middleware_hosts`",
         ));
@@ -201,12 +201,12 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
 }
 
 /// The folder in which `init` ran, as the paths of the logins tell. It differs if the site has been moved.
-fn original_folder(site: &Site, login: &str) -> Result<PathBuf, SiteError> {
+fn original_folder(site: &Site, choria_cfg: &str) -> Result<PathBuf, SiteError> {
     let client = site.files.get("client/client.conf")?.unwrap_or_default();
 
     let mut candidates: Vec<&Path> = Vec::new();
-    for (text, name) in [(login, "provisioner"), (client.as_str(), "client")] {
-        if let Some(folder) = login_folder(text)
+    for (text, name) in [(choria_cfg, "provisioner"), (client.as_str(), "client")] {
+        if let Some(folder) = key_directory(text)
             && folder.ends_with(name)
         {
             candidates.extend(folder.parent());
@@ -258,7 +258,7 @@ fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Resul
     // The description only names folders that differ from the default, which applies while the key is unset.
     description.broker_folder = None;
     let default_home = description.broker_home(origin, broker);
-    let home = login_folder(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
+    let home = key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
     let home = home.filter(|home| home.is_absolute()).map(|home| home.display().to_string());
     description.broker_folder = home.filter(|home| *home != default_home);
 

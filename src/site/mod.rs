@@ -2,7 +2,7 @@
 //! `init`, `site` and `rotate` all write it through this module.
 //!
 //! [`Site::open`] reads the directory, a command changes the `Site` in memory, and [`Site::commit`] makes the files
-//! match. Keys and credentials are generated once (`logins`). All other files are generated each time (`texts`),
+//! match. Keys and credentials are generated once (`credentials`). All other files are generated each time (`texts`),
 //! and merged with the operator's edits (`merge`). `files` writes all changes or none.
 //!
 //! `applied` is the description that the files on disk follow, and `description` the one that they will follow
@@ -14,6 +14,7 @@ mod callers;
 mod changes;
 mod command;
 mod comments;
+mod credentials;
 mod description;
 mod files;
 pub(crate) mod fuzzing;
@@ -21,7 +22,6 @@ pub(crate) mod init;
 pub(crate) mod install;
 mod keys;
 mod layout;
-mod logins;
 mod merge;
 mod migrate;
 mod operators;
@@ -49,10 +49,10 @@ use quartermaster_proto::choria::trust::ChainRefusal;
 use zeroize::Zeroizing;
 
 pub(crate) use self::command::{SiteArgs, run};
+pub(crate) use self::credentials::{CredentialKind, IMAGE_TOKEN};
 pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
 pub(crate) use self::files::Files;
 use self::files::unusable;
-pub(crate) use self::logins::{IMAGE_TOKEN, LoginKind};
 use self::merge::ConflictArgs;
 pub(crate) use self::report::Report;
 pub(crate) use self::state::Shared;

@@ -46,7 +46,7 @@ impl Site {
                 self.history.control_keys.remove(&old.name);
                 self.history.removed_operators.insert(old.name.clone());
             }
-            self.remove_login(old);
+            self.remove_credentials(old);
         }
 
         for operator in &after {
@@ -56,7 +56,7 @@ impl Site {
         if before == after { Ok(()) } else { self.update_policies() }
     }
 
-    fn remove_login(&mut self, old: &SiteOperator) {
+    fn remove_credentials(&mut self, old: &SiteOperator) {
         for ending in ["jwt", "seed", "pem", "key"] {
             self.files.remove(&format!("{}.{ending}", old.stem()));
         }

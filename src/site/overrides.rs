@@ -1,11 +1,11 @@
 //! Finds the keys of site.yaml that an edit of a generated file has overruled, so that no command shows a value
 //! that is not in effect.
 
-use quartermaster_common::login::without_login;
+use quartermaster_common::address::without_credentials;
 use quartermaster_proto::choria::token::parse_provisioning;
 use serde_json::Value;
 
-use super::logins::IMAGE_TOKEN;
+use super::credentials::IMAGE_TOKEN;
 use super::merge::{settings, yaml};
 use super::{Site, SiteError};
 use crate::config::INITIALISED_FILE;
@@ -17,7 +17,7 @@ type ReadValue = fn(&Value) -> Value;
 
 /// Each key, and how to read it from provisioner.yaml.
 const IN_CONFIGURATION: [(&str, ReadValue); 5] = [
-    ("vault", |values| at(values, "/certificates/vault/address").as_str().map(without_login).into()),
+    ("vault", |values| at(values, "/certificates/vault/address").as_str().map(without_credentials).into()),
     ("names", |values| at(values, "/certificates/names")),
     ("admission", |values| (!at(values, "/admission").is_null()).into()),
     ("cluster", is_cluster),

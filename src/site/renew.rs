@@ -20,14 +20,14 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{VerifyKey, parse_client, parse_server, verify_server};
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 
+use super::credentials::has_signed;
 use super::files::{read, read_lossy, unusable};
 use super::keys::{self, SIGNER_NAME, certificate_terms, token_terms};
-use super::logins::has_signed;
 use super::merge::{join, settings};
 use super::rotation::has_moved_signer;
 use super::state::StoredSite;
 use super::verify::require_accepted;
-use super::{Description, Files, FolderArgs, LoginKind, Site, SiteError};
+use super::{CredentialKind, Description, Files, FolderArgs, Site, SiteError};
 use crate::account::how_to_read;
 
 /// Renews all logins in the folder, and returns the text for the user.
@@ -45,7 +45,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     };
 
     let (found, missing): (Vec<_>, Vec<_>) =
-        login_files(&description, &files).into_iter().partition(|name| files.has(name));
+        credential_files(&description, &files).into_iter().partition(|name| files.has(name));
     if found.is_empty() {
         return Err(unusable(
             &args.dir,
@@ -144,26 +144,26 @@ fn guess(files: &Files) -> Result<Description, SiteError> {
         ..Description::default()
     };
 
-    let login = files
+    let choria_cfg = files
         .get("provisioner/choria.cfg")?
         .or(files.get("client/client.conf").ok().flatten())
         .unwrap_or_default();
 
-    let brokers = settings::value(&login, "plugin.choria.middleware_hosts").unwrap_or_default();
+    let brokers = settings::value(&choria_cfg, "plugin.choria.middleware_hosts").unwrap_or_default();
     // Without a valid list, only the brokers in the folder are known.
     drop(description.set("brokers", brokers));
     Ok(description)
 }
 
 /// The tokens and certificates that the description names, and those of any other broker in the folder.
-fn login_files(description: &Description, files: &Files) -> Vec<String> {
+fn credential_files(description: &Description, files: &Files) -> Vec<String> {
     let mut names = Vec::new();
-    for login in description.logins() {
+    for credential in description.credentials() {
         if description.uses_tokens() {
-            names.push(format!("{}.jwt", login.stem));
+            names.push(format!("{}.jwt", credential.stem));
         }
-        if description.certificates || login.kind == LoginKind::Broker {
-            names.push(format!("{}.pem", login.stem));
+        if description.certificates || credential.kind == CredentialKind::Broker {
+            names.push(format!("{}.pem", credential.stem));
         }
     }
 
@@ -181,7 +181,7 @@ fn login_files(description: &Description, files: &Files) -> Vec<String> {
 pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
         vec!["Credentials expire at these times; renew them with `quartermaster init --renew`:".to_owned()];
-    for name in login_files(&site.applied, &site.files) {
+    for name in credential_files(&site.applied, &site.files) {
         let end = match site.files.get(&name)? {
             Some(text) => expiry(&text).map_or_else(|| "unknown".to_owned(), clock::rfc3339),
             None => "not in this directory".to_owned(),

@@ -17,8 +17,8 @@ use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
+use super::credentials::IMAGE_TOKEN;
 use super::description::{this_machine, written};
-use super::logins::IMAGE_TOKEN;
 use super::merge::yaml::flow;
 use super::operators::RULES;
 use super::overrides::Override;

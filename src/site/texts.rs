@@ -1,7 +1,7 @@
 //! The configurations and scripts that are generated from a site's description.
 //!
 //! They are generated anew for every change, without regard to the operator's edits, which `update` merges
-//! in afterwards. The logins that they refer to are made in `logins`.
+//! in afterwards. The logins that they refer to are made in `credentials`.
 //!
 //! image.public verifies the provisioning.jwt with which new servers first log in.
 
@@ -59,7 +59,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     let mut with_roots = vec!["provisioner".to_owned()];
 
     add("provisioner", "provisioner.yaml", provisioner(site)?, SECRET);
-    add("provisioner", "choria.cfg", provisioner_login(site), PUBLIC);
+    add("provisioner", "choria.cfg", provisioner_cfg(site), PUBLIC);
     add("provisioner", "rules.yaml", rules(site), SECRET);
     if description.certificates {
         add("provisioner", "image.public", shared.image_key.clone(), PUBLIC);
@@ -70,7 +70,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     }
 
     for operator in description.operators() {
-        add(&operator.folder, "client.conf", client_login(site, &operator), PUBLIC);
+        add(&operator.folder, "client.conf", client_conf(site, &operator), PUBLIC);
         add(&operator.folder, "choria.conf", client_project(site, &operator), PUBLIC);
         add(&operator.folder, "choria", client_script(site, &operator), PROGRAM);
         if history.serves_operators
@@ -221,8 +221,8 @@ const fn provider(site: &Site) -> &'static str {
     if site.description.uses_tokens() { "choria" } else { "file" }
 }
 
-/// The settings that name the files `LOGIN.*` in `folder`.
-fn login_files(site: &Site, folder: &str, login: &str) -> Vec<String> {
+/// The settings that name the files `STEM.*` in `folder`.
+fn credential_settings(site: &Site, folder: &str, stem: &str) -> Vec<String> {
     let provider = provider(site);
     let endings = if site.description.uses_tokens() {
         [("token_file", "jwt"), ("seed_file", "seed")]
@@ -231,7 +231,7 @@ fn login_files(site: &Site, folder: &str, login: &str) -> Vec<String> {
     };
 
     let mut text = endings
-        .map(|(key, ending)| format!("plugin.security.{provider}.{key} = {folder}/{login}.{ending}"))
+        .map(|(key, ending)| format!("plugin.security.{provider}.{key} = {folder}/{stem}.{ending}"))
         .to_vec();
     if site.shared.trusted.is_some() {
         text.push(format!("plugin.security.{provider}.ca = {folder}/ca.pem"));
@@ -240,7 +240,7 @@ fn login_files(site: &Site, folder: &str, login: &str) -> Vec<String> {
 }
 
 /// The settings with which a Choria client finds the brokers and logs in, as `name` if that is given.
-fn login(site: &Site, name: Option<&str>, folder: &str, login: &str) -> Vec<String> {
+fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) -> Vec<String> {
     let mut text = Vec::new();
     if let Some(name) = name {
         text.push(format!("identity = {}", site.description.caller(name)));
@@ -251,21 +251,21 @@ fn login(site: &Site, name: Option<&str>, folder: &str, login: &str) -> Vec<Stri
         "plugin.choria.use_srv = false".to_owned(),
         format!("plugin.security.provider = {}", provider(site)),
     ]);
-    text.extend(login_files(site, folder, login));
+    text.extend(credential_settings(site, folder, stem));
     text
 }
 
 /// choria.cfg, the login of the instances.
-fn provisioner_login(site: &Site) -> String {
+fn provisioner_cfg(site: &Site) -> String {
     // The instances of a cluster share this file, and are named after their machines.
     let name = if site.description.cluster { None } else { Some("quartermaster") };
-    join(login(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
+    join(client_settings(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
 }
 
 /// client.conf, the login of an operator.
-fn client_login(site: &Site, operator: &SiteOperator) -> String {
+fn client_conf(site: &Site, operator: &SiteOperator) -> String {
     let folder = site.dir.join(&operator.folder).display().to_string();
-    let mut text = login(site, Some(&operator.name), &folder, operator.login());
+    let mut text = client_settings(site, Some(&operator.name), &folder, operator.file_stem());
 
     if let Some(issuer) = site.shared.issuer {
         text.push("plugin.security.issuer.names = choria".to_owned());
@@ -278,7 +278,11 @@ fn client_login(site: &Site, operator: &SiteOperator) -> String {
 /// Choria has no paths that are relative to a configuration, but it reads choria.conf in the working
 /// directory.
 fn client_project(site: &Site, operator: &SiteOperator) -> String {
-    format!("{}\n{}", comments(site).client_project, join(login_files(site, ".", operator.login())))
+    format!(
+        "{}\n{}",
+        comments(site).client_project,
+        join(credential_settings(site, ".", operator.file_stem()))
+    )
 }
 
 fn client_script(site: &Site, operator: &SiteOperator) -> String {

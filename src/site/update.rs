@@ -44,7 +44,7 @@ impl Site {
 
         self.update_brokers()?;
         self.update_operators()?;
-        self.update_logins()?;
+        self.update_credentials()?;
         let merged = self.update_generated()?;
 
         // A new service starts with the files that were just generated. An existing record stays as it is.

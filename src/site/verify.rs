@@ -24,7 +24,7 @@ pub(super) fn require_accepted(
     let is_root = chain.first().is_some_and(|own| roots.contains(own));
     let now = clock::now().seconds();
 
-    let verdict = match facts {
+    let result = match facts {
         Some(facts) if facts.is_authority || is_root => {
             // The certificates that Quartermaster signs name no X.509 policy, so the chain must not require
             // one.
@@ -35,7 +35,7 @@ pub(super) fn require_accepted(
         }
         _ => verify(&chain, &roots, CertificateUse::Client, now).map(|()| None),
     };
-    verdict.map_err(|source| SiteError::Unaccepted { file: file.to_owned(), source })
+    result.map_err(|source| SiteError::Unaccepted { file: file.to_owned(), source })
 }
 
 impl Site {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use secrecy::{ExposeSecret as _, SecretString};
 use subtle::ConstantTimeEq as _;
 
-use super::sessions::{LoginSession, Right, SecretDigest, Sessions};
+use super::sessions::{LoginSession, Permission, SecretDigest, Sessions};
 
 /// Random bytes in a session ID and in a CSRF token.
 const RANDOM_BYTES: usize = 32;
@@ -33,9 +33,9 @@ pub(super) enum Denied {
     /// The token or session only allows reading.
     ReadOnly,
     /// The form was not sent by a page of this session.
-    Foreign,
+    ForeignForm,
     /// Changes are disabled, because no admin token is configured.
-    Closed,
+    ChangesDisabled,
     /// The token file can't be read; the reason is in the log.
     Unusable,
 }
@@ -50,8 +50,10 @@ impl Denied {
             Self::NoToken => "a token is required, see docs/control.md#access",
             Self::WrongToken => "the token is wrong",
             Self::ReadOnly => "the read token does not allow changes; use the admin token",
-            Self::Foreign => "the form does not belong to this session: reload the page and try again",
-            Self::Closed => "changes are disabled: no admin token is configured (`web.admin_token_file`)",
+            Self::ForeignForm => "the form does not belong to this session: reload the page and try again",
+            Self::ChangesDisabled => {
+                "changes are disabled: no admin token is configured (`web.admin_token_file`)"
+            }
             Self::Unusable => {
                 "this instance cannot use its web token file; see the instance's log for the reason"
             }
@@ -65,8 +67,8 @@ impl Denied {
             Self::NoToken => "no_token",
             Self::WrongToken => "wrong_token",
             Self::ReadOnly => "read_only",
-            Self::Foreign => "foreign_form",
-            Self::Closed => "no_admin_token",
+            Self::ForeignForm => "foreign_form",
+            Self::ChangesDisabled => "no_admin_token",
             Self::Unusable => "token_unusable",
         }
     }
@@ -75,7 +77,7 @@ impl Denied {
         match self {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
-            Self::ReadOnly | Self::Foreign | Self::Closed => StatusCode::FORBIDDEN,
+            Self::ReadOnly | Self::ForeignForm | Self::ChangesDisabled => StatusCode::FORBIDDEN,
             Self::Unusable => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
@@ -91,7 +93,7 @@ pub(super) struct Visitor {
 impl Visitor {
     /// The session if it allows changes.
     pub(super) fn admin(&self) -> Option<&LoginSession> {
-        self.session.as_ref().filter(|session| session.right == Right::Admin)
+        self.session.as_ref().filter(|session| session.permission == Permission::Admin)
     }
 }
 
@@ -193,7 +195,9 @@ impl AccessControl {
     }
 
     fn find_session(&self, id: &str, extends_session: bool) -> Option<LoginSession> {
-        self.sessions.lock().find(id, Instant::now(), extends_session, |right| self.token_digest(right))
+        self.sessions
+            .lock()
+            .find(id, Instant::now(), extends_session, |permission| self.token_digest(permission))
     }
 
     /// The visitor, if they may read.
@@ -225,9 +229,9 @@ impl AccessControl {
         match credential {
             StreamCredential::Anonymous => self.settings.anonymous_read,
             StreamCredential::Session(id) => self.find_session(id.expose_secret(), false).is_some(),
-            StreamCredential::Token(presented) => [Right::Admin, Right::Read]
+            StreamCredential::Token(presented) => [Permission::Admin, Permission::Read]
                 .into_iter()
-                .any(|right| self.token_digest(right).is_some_and(|token| token.equals(presented))),
+                .any(|permission| self.token_digest(permission).is_some_and(|token| token.equals(presented))),
         }
     }
 
@@ -242,13 +246,13 @@ impl AccessControl {
     /// The session that sent a form, if it may make changes.
     pub(super) fn form(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
         if !self.has_admin() {
-            return Err(Denied::Closed);
+            return Err(Denied::ChangesDisabled);
         }
 
         let session = self.sender(request, csrf)?;
-        match session.right {
-            Right::Admin => Ok(session),
-            Right::Read => Err(Denied::ReadOnly),
+        match session.permission {
+            Permission::Admin => Ok(session),
+            Permission::Read => Err(Denied::ReadOnly),
         }
     }
 
@@ -256,18 +260,18 @@ impl AccessControl {
     fn sender(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
         let session = self.visitor(request)?.session.ok_or(Denied::NoToken)?;
         let is_valid = bool::from(session.csrf.as_bytes().ct_eq(csrf.as_bytes()));
-        if is_valid && is_same_site_request(request) { Ok(session) } else { Err(Denied::Foreign) }
+        if is_valid && is_same_site_request(request) { Ok(session) } else { Err(Denied::ForeignForm) }
     }
 
     /// Checks that an API request has the admin token. Cookies are ignored.
     pub(crate) async fn api_admin(&self, request: &HttpRequest) -> Result<(), Denied> {
         if !self.has_admin() {
-            return Err(Denied::Closed);
+            return Err(Denied::ChangesDisabled);
         }
 
         match self.bearer(request).await? {
-            Some(Right::Admin) => Ok(()),
-            Some(Right::Read) => Err(Denied::ReadOnly),
+            Some(Permission::Admin) => Ok(()),
+            Some(Permission::Read) => Err(Denied::ReadOnly),
             None => Err(Denied::NoToken),
         }
     }
@@ -281,9 +285,9 @@ impl AccessControl {
     ) -> Result<String, Denied> {
         self.check_host(request)?;
         if !is_same_site_request(request) {
-            return Err(Denied::Foreign);
+            return Err(Denied::ForeignForm);
         }
-        let right = self.check_token(request, token).await?;
+        let permission = self.check_token(request, token).await?;
 
         if let Some(previous_id) = self.cookie_of(request) {
             self.sessions.lock().close(previous_id);
@@ -293,9 +297,9 @@ impl AccessControl {
         let csrf = random_hex().ok_or(Denied::Unusable)?;
         let cookie = self.set_cookie(&id, "");
         let presented = SecretDigest::of(token.trim().as_bytes());
-        self.sessions.lock().open(&id, csrf, who, right, presented, Instant::now());
+        self.sessions.lock().open(&id, csrf, who, permission, presented, Instant::now());
 
-        tracing::info!(component = "web", address = %address(request), who, ?right, "Logged in");
+        tracing::info!(component = "web", address = %address(request), who, right = ?permission, "Logged in");
         Ok(cookie)
     }
 
@@ -311,7 +315,7 @@ impl AccessControl {
     }
 
     /// The permission granted by the bearer token, if the request has one.
-    async fn bearer(&self, request: &HttpRequest) -> Result<Option<Right>, Denied> {
+    async fn bearer(&self, request: &HttpRequest) -> Result<Option<Permission>, Denied> {
         match bearer_token(request) {
             Some(token) => self.check_token(request, token).await.map(Some),
             None => Ok(None),
@@ -319,20 +323,20 @@ impl AccessControl {
     }
 
     /// The permission granted by this token.
-    async fn check_token(&self, request: &HttpRequest, token: &str) -> Result<Right, Denied> {
+    async fn check_token(&self, request: &HttpRequest, token: &str) -> Result<Permission, Denied> {
         if !self.has_login() {
-            return Err(Denied::Closed);
+            return Err(Denied::ChangesDisabled);
         }
 
         let presented = SecretDigest::of(token.trim().as_bytes());
-        let admin = self.token_digest(Right::Admin);
-        let read = self.token_digest(Right::Read);
+        let admin = self.token_digest(Permission::Admin);
+        let read = self.token_digest(Permission::Read);
 
         // Always compare both, so that the duration reveals nothing.
         let is_admin = admin.is_some_and(|admin| admin.equals(&presented));
         let is_read = read.is_some_and(|read| read.equals(&presented));
         if is_admin || is_read {
-            return Ok(if is_admin { Right::Admin } else { Right::Read });
+            return Ok(if is_admin { Permission::Admin } else { Permission::Read });
         }
         if admin.is_none() && read.is_none() {
             return Err(Denied::Unusable);
@@ -344,10 +348,10 @@ impl AccessControl {
     }
 
     /// The digest of the token that currently grants this permission.
-    fn token_digest(&self, right: Right) -> Option<SecretDigest> {
-        let (source, key) = match right {
-            Right::Admin => (self.settings.admin.as_ref()?, "web.admin_token_file"),
-            Right::Read => (self.settings.read.as_ref()?, "web.read_token_file"),
+    fn token_digest(&self, permission: Permission) -> Option<SecretDigest> {
+        let (source, key) = match permission {
+            Permission::Admin => (self.settings.admin.as_ref()?, "web.admin_token_file"),
+            Permission::Read => (self.settings.read.as_ref()?, "web.read_token_file"),
         };
 
         match source() {

@@ -232,7 +232,7 @@ pub(super) async fn login(
     match site.access.login(&request, &token, &who).await {
         Ok(cookie) => redirect_with_cookie(&cookie),
         // `Closed`: no admin token is configured. `Unusable`: the file with the token can't be read.
-        Err(denied @ (Denied::WrongToken | Denied::Closed | Denied::Unusable)) => {
+        Err(denied @ (Denied::WrongToken | Denied::ChangesDisabled | Denied::Unusable)) => {
             login_form(denied.status(), Some(denied.message()), &who)
         }
         Err(denied) => refusal_page(&denied),

@@ -15,7 +15,7 @@ pub(super) const AGE_LIMIT: Duration = Duration::from_hours(12);
 
 /// The permission granted by a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Right {
+pub(super) enum Permission {
     Read,
     Admin,
 }
@@ -43,7 +43,7 @@ pub(super) struct LoginSession {
     pub csrf: String,
     /// The name that the user entered.
     pub who: String,
-    pub right: Right,
+    pub permission: Permission,
     /// Digest of the token used for the login. The session ends when that token is replaced.
     presented: SecretDigest,
     created: Instant,
@@ -63,7 +63,7 @@ impl Sessions {
         id: &str,
         csrf: String,
         who: &str,
-        right: Right,
+        permission: Permission,
         presented: SecretDigest,
         now: Instant,
     ) {
@@ -77,7 +77,7 @@ impl Sessions {
 
         let id = SecretDigest::of(id.as_bytes());
         let who = who.to_owned();
-        self.list.push(LoginSession { id, csrf, who, right, presented, created: now, used: now });
+        self.list.push(LoginSession { id, csrf, who, permission, presented, created: now, used: now });
     }
 
     /// Finds a valid session. `current` returns the digest of the token that currently grants a permission,
@@ -87,7 +87,7 @@ impl Sessions {
         id: &str,
         now: Instant,
         extends_session: bool,
-        current: impl Fn(Right) -> Option<SecretDigest>,
+        current: impl Fn(Permission) -> Option<SecretDigest>,
     ) -> Option<LoginSession> {
         self.expire(now);
 
@@ -95,7 +95,8 @@ impl Sessions {
         let index = self.list.iter().position(|session| session.id.equals(&id))?;
         let session = self.list.get_mut(index)?;
 
-        let has_current_token = current(session.right).is_some_and(|token| token.equals(&session.presented));
+        let has_current_token =
+            current(session.permission).is_some_and(|token| token.equals(&session.presented));
         if !has_current_token {
             self.list.swap_remove(index);
             return None;
@@ -129,7 +130,7 @@ mod tests {
     const TOKEN: &[u8] = b"token";
 
     fn open(sessions: &mut Sessions, id: &str, now: Instant) {
-        sessions.open(id, "form".to_owned(), "kim", Right::Admin, SecretDigest::of(TOKEN), now);
+        sessions.open(id, "form".to_owned(), "kim", Permission::Admin, SecretDigest::of(TOKEN), now);
     }
 
     fn find(sessions: &mut Sessions, id: &str, now: Instant) -> bool {

@@ -4,6 +4,7 @@
 
 #![warn(unreachable_pub)]
 
+pub mod address;
 pub mod backoff;
 pub mod child;
 pub mod cli;
@@ -16,7 +17,6 @@ pub mod file;
 pub mod fold;
 pub mod http;
 mod init;
-pub mod login;
 pub mod notify;
 pub mod page;
 pub mod port;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_common::address::without_credentials;
 use quartermaster_common::clock;
-use quartermaster_common::login::without_login;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -95,7 +95,7 @@ impl VaultClient {
     /// Doesn't connect yet, but checks that the credential file can be read.
     pub fn new(access: VaultAccess) -> Result<Self, SetupError> {
         let base =
-            base(&access.address).ok_or_else(|| SetupError::Address(without_login(&access.address)))?;
+            base(&access.address).ok_or_else(|| SetupError::Address(without_credentials(&access.address)))?;
         if access.path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(SetupError::Mount(access.path));
         }

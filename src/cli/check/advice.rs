@@ -67,7 +67,7 @@ pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
 }
 
 fn fleet_line(config: &Config) -> String {
-    let login = match config.security {
+    let credentials = match config.security {
         Security::Choria { .. } => {
             "token_file: /etc/quartermaster/fleet.jwt, seed_file: /etc/quartermaster/fleet.seed, "
         }
@@ -109,12 +109,12 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
         }
 
         // A mistake in a policy is the likely reason why it admits no admin.
-        let mut findings = policy_findings(&reply);
-        if findings.is_empty() {
-            findings.extend(locked_out_admins(&reply, &admins));
+        let mut warnings = policy_findings(&reply);
+        if warnings.is_empty() {
+            warnings.extend(locked_out_admins(&reply, &admins));
         }
-        for finding in findings.into_iter().filter(|finding| reported.insert(finding.clone())) {
-            faults.warning("rules", format!("{rule}: {finding}"), "see docs/policies.md");
+        for warning in warnings.into_iter().filter(|warning| reported.insert(warning.clone())) {
+            faults.warning("rules", format!("{rule}: {warning}"), "see docs/policies.md");
         }
     }
 }

@@ -280,8 +280,8 @@ fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: 
 /// Tests the login to the broker.
 fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
-        Ok((report, findings)) => {
-            report_findings(findings, faults);
+        Ok((report, problems)) => {
+            report_connection_problems(problems, faults);
             for problem in crate::daemon::unsupported_peers(config) {
                 faults.error("cluster", problem.text, &problem.fix);
             }
@@ -307,8 +307,8 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
     for check in network_checks(config) {
         let name = check.name;
         match check.result {
-            Ok((report, findings)) => {
-                report_findings(findings, faults);
+            Ok((report, problems)) => {
+                report_connection_problems(problems, faults);
                 tested.push(format!("network {name}: connected to {} ({})", report.broker, report.name));
             }
             Err(ConnectError { key, what, help }) => {
@@ -323,14 +323,14 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
 }
 
 /// Reports what is wrong with connections that are up.
-fn report_findings(findings: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
-    for (login, finding) in findings {
+fn report_connection_problems(problems: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
+    for (connection, problem) in problems {
         // The login for provisioning has no section of its name, because it comes from choria.cfg.
-        let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
+        let key = if connection == "provisioning" { "plugin.choria.middleware_hosts" } else { connection };
         // The broker refuses a subscription that the daemon can't work without.
-        let is_unusable = finding.kind == ProblemKind::Subscription && finding.level == ProblemLevel::Bad;
+        let is_unusable = problem.kind == ProblemKind::Subscription && problem.level == ProblemLevel::Bad;
         let severity = if is_unusable { Severity::Error } else { Severity::Warning };
-        faults.about(severity, key, finding.text, &finding.fix);
+        faults.about(severity, key, problem.text, &problem.fix);
     }
 }
 

@@ -18,7 +18,8 @@ use super::AccessArgs;
 use crate::cli::check::{Style, render};
 use crate::config::settings::Config;
 use crate::config::{
-    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, initialised_file, load_login,
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, initialised_file,
+    load_connection,
 };
 use crate::daemon::Route;
 use crate::daemon::operators::REQUESTS;
@@ -37,7 +38,7 @@ pub(crate) fn route(
     if let Some(list) = &access.server {
         let brokers = Brokers::parse(list);
         let brokers = brokers.map_err(|error| (Exit::Usage, format!("error: --server: {error}\n")))?;
-        let control = ControlConfig { server: Some(brokers), ..login(access)? };
+        let control = ControlConfig { server: Some(brokers), ..control_from_options(access)? };
         return Ok((Route::Server(Box::new(control)), prefix_or("quartermaster")));
     }
 
@@ -58,7 +59,7 @@ pub(crate) fn route(
     };
 
     // A command only needs the login, so errors in the rest of the configuration don't stop it.
-    let (loaded, other_errors) = load_login(&file, choria, system);
+    let (loaded, other_errors) = load_connection(&file, choria, system);
     match loaded.usable() {
         // The encrypted requests of operators have fixed subjects, so `--prefix` doesn't apply.
         Ok((mut config, _)) if config.control.operator_key.is_some() => {
@@ -121,7 +122,7 @@ fn use_own_folder(config: &mut Config) {
 }
 
 /// The login that the options beside `--server` describe.
-fn login(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
+fn control_from_options(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
     let unreadable = |file: &Path, error: &std::io::Error| {
         (Exit::Failure, format!("error: failed to read `{}`: {error}\n", file.display()))
     };

@@ -177,26 +177,26 @@ pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyCon
 }
 
 /// Warns if the server would refuse the call of one of these logins, or if its own files decide that.
-pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Option<String> {
+pub(crate) fn missing_policy(reply: &HelperReply, callers: &[PolicyCaller]) -> Option<String> {
     if reply.configuration.is_empty() {
         return None;
     }
 
     let authority = ReprovisionAuthority::of(reply);
     if authority == ReprovisionAuthority::Token {
-        let refusal = logins.iter().find_map(|login| authority.refusal(login))?;
+        let refusal = callers.iter().find_map(|caller| authority.refusal(caller))?;
         return Some(format!("the server cannot be renewed, because {refusal}"));
     }
 
     let has_own_files = reply.action_policies.is_empty() && reply.uses_action_policies();
     let denied: Vec<_> =
-        logins.iter().filter(|login| has_own_files || authority.allows(login) == Some(false)).collect();
+        callers.iter().filter(|caller| has_own_files || authority.allows(caller) == Some(false)).collect();
     if denied.is_empty() {
         return None;
     }
 
     let names =
-        Vec::from_iter(denied.iter().filter_map(|login| login.id.as_deref()).collect::<BTreeSet<_>>());
+        Vec::from_iter(denied.iter().filter_map(|caller| caller.id.as_deref()).collect::<BTreeSet<_>>());
     let whom = if names.is_empty() { String::new() } else { format!(" for {}", names.join(" and ")) };
     let unless = if has_own_files { " unless the policy files on the server allow that" } else { "" };
     Some(format!(

@@ -254,14 +254,14 @@ fn show_value(name: &str, value: &CfgValue) -> Json {
 /// A list without the logins that its addresses can contain.
 fn show_list(items: &[String]) -> Json {
     let shown = items.iter().enumerate().map(|(index, item)| {
-        let address = without_login(item);
+        let address = without_credentials(item);
         let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if !has_port && may_be_password(items, index) { "[redacted]" } else { address }
     });
     shown.collect()
 }
 
-pub(super) fn without_login(address: &str) -> &str {
+pub(super) fn without_credentials(address: &str) -> &str {
     address.rsplit_once('@').map_or(address, |(_, host)| host)
 }
 

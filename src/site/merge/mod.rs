@@ -156,8 +156,8 @@ fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
         let is_path = value.starts_with('/');
         // A map can contain a secret, whatever its own key is.
         let has_map = value.contains('{');
-        let may_have_login = value.contains('@');
-        if (may_be_secret && !is_path) || has_map || may_have_login {
+        let may_have_credentials = value.contains('@');
+        if (may_be_secret && !is_path) || has_map || may_have_credentials {
             return "another value".to_owned();
         }
         value.to_owned()

@@ -5,7 +5,7 @@
 //! back, and its new keys only count once it has served with them. Nothing here does I/O.
 //!
 //! A key that is `None` in the goal doesn't matter in this phase. The goal's `side` is "new", or "old" in a
-//! rollback. The survey's `gap` says why its list of servers may be incomplete.
+//! rollback. The survey's `why_incomplete` says why its list of servers may be incomplete.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +16,7 @@ use quartermaster_common::telemetry::plain_text;
 use serde::Serialize;
 
 use super::broker::Handshake;
-use super::survey::Survey;
+use super::reported::ReportedKeys;
 use crate::site::rotation::PhaseGoal;
 
 /// Stands for the name where no list could be made.
@@ -38,7 +38,7 @@ pub(super) struct Behind {
     pub why: String,
     /// Calling it back may help, and no call has been requested yet.
     #[serde(skip)]
-    pub needs_call: bool,
+    pub needs_reprovision: bool,
 }
 
 impl Behind {
@@ -47,7 +47,7 @@ impl Behind {
     }
 
     fn new(kind: MemberKind, name: &str, why: &str) -> Self {
-        Self { kind, name: plain_text(name, false), why: plain_text(why, false), needs_call: false }
+        Self { kind, name: plain_text(name, false), why: plain_text(why, false), needs_reprovision: false }
     }
 }
 
@@ -93,26 +93,26 @@ pub(super) fn broker(
 }
 
 /// The instances that are behind. All that the site names (`described`) or the cluster misses must answer.
-pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String]) -> Vec<Behind> {
+pub(super) fn instances(goal: &PhaseGoal, reported: &ReportedKeys, described: &[String]) -> Vec<Behind> {
     let mut behind = Vec::new();
     let mut add = |name: &str, why: &str| behind.push(Behind::new(MemberKind::Instance, name, why));
 
     // site.yaml may have another name for a machine than its instance has, so its names only count as unheard
     // if fewer instances were found than it lists.
     let mut unheard = BTreeSet::new();
-    if survey.instances.len() + survey.failed.len() < described.len() {
+    if reported.instances.len() + reported.failed.len() < described.len() {
         unheard.extend(described);
     }
-    let missed = survey.instances.iter().flat_map(|report| &report.missing);
+    let missed = reported.instances.iter().flat_map(|report| &report.missing);
     unheard.extend(missed.filter(|name| !goal.removed_instances.contains(*name)));
 
-    for report in &survey.instances {
+    for report in &reported.instances {
         unheard.remove(&report.instance);
         if let Some(why) = instance_lacks(goal, &report.own) {
             add(&report.instance, &why);
         }
     }
-    for (name, why) in &survey.failed {
+    for (name, why) in &reported.failed {
         unheard.remove(name);
         add(name, why);
     }
@@ -120,8 +120,8 @@ pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String])
         add(name, "is not responding");
     }
 
-    if survey.instances.is_empty() && survey.failed.is_empty() {
-        add(UNLISTED, survey.gap.as_deref().unwrap_or("is not responding"));
+    if reported.instances.is_empty() && reported.failed.is_empty() {
+        add(UNLISTED, reported.why_incomplete.as_deref().unwrap_or("is not responding"));
     }
     behind
 }
@@ -169,20 +169,20 @@ fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
 }
 
 /// The servers that are behind. If the survey is incomplete, one more entry stands for those it has missed.
-pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
+pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> {
     if !goal.moves_servers {
         return Vec::new();
     }
-    let mut behind: Vec<_> = survey
+    let mut behind: Vec<_> = reported
         .servers
         .iter()
-        .filter_map(|host| server(goal, host).or_else(|| silent(survey, host)))
+        .filter_map(|host| server(goal, host).or_else(|| silent(reported, host)))
         .collect();
 
     // Servers that wait in provisioning mode get the present signer and roots when their turn comes, but
     // they need the right token for that.
     if goal.token.is_some() {
-        let mut waiting: BTreeSet<_> = survey.instances.iter().flat_map(|report| &report.waiting).collect();
+        let mut waiting: BTreeSet<_> = reported.instances.iter().flat_map(|report| &report.waiting).collect();
         for known in &behind {
             waiting.remove(&known.name);
         }
@@ -194,17 +194,17 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
         behind.extend(waiting.into_iter().map(|name| Behind::new(MemberKind::Server, name, &why)));
     }
 
-    if let Some(why) = &survey.gap {
+    if let Some(why) = &reported.why_incomplete {
         behind.push(Behind::new(MemberKind::Server, UNLISTED, why));
     }
     behind
 }
 
 /// A record only says what a server was sent. Its answer shows that it still gets in with that.
-fn silent(survey: &Survey, host: &HostKeys) -> Option<Behind> {
+fn silent(reported: &ReportedKeys, host: &HostKeys) -> Option<Behind> {
     let why = "is not responding, so it may be locked out; start it, or run `forget` for it if it was \
          decommissioned";
-    (survey.is_fresh && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
+    (reported.is_after_scan && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
 }
 
 pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
@@ -242,7 +242,7 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
         None if host.is_requested => format!("{lack}; it is queued for reprovisioning"),
         None => lack,
     };
-    Some(Behind { needs_call: !host.is_requested, ..behind(&why) })
+    Some(Behind { needs_reprovision: !host.is_requested, ..behind(&why) })
 }
 
 #[cfg(test)]
@@ -274,7 +274,11 @@ mod tests {
                 "is_foreign": is_foreign, "is_requested": false,
             });
             let found = server(&goal(), &serde_json::from_value(host).unwrap());
-            assert_eq!(found.map(|behind| behind.needs_call), expected, "{state} {signer:?} {is_foreign}");
+            assert_eq!(
+                found.map(|behind| behind.needs_reprovision),
+                expected,
+                "{state} {signer:?} {is_foreign}"
+            );
         }
     }
 
@@ -284,29 +288,31 @@ mod tests {
             "name": "web1", "state": "serving", "keys": {"signer": "new"}, "provisioned": 1,
             "is_foreign": false, "is_requested": false, "is_silent": true,
         });
-        let mut survey = Survey { servers: vec![serde_json::from_value(host).unwrap()], ..Survey::default() };
-        assert!(servers(&goal(), &survey).is_empty());
+        let mut reported =
+            ReportedKeys { servers: vec![serde_json::from_value(host).unwrap()], ..ReportedKeys::default() };
+        assert!(servers(&goal(), &reported).is_empty());
 
-        survey.is_fresh = true;
-        let [found] = &servers(&goal(), &survey)[..] else { panic!("it is not behind") };
-        assert_eq!((found.name.as_str(), found.needs_call), ("web1", false));
+        reported.is_after_scan = true;
+        let [found] = &servers(&goal(), &reported)[..] else { panic!("it is not behind") };
+        assert_eq!((found.name.as_str(), found.needs_reprovision), ("web1", false));
     }
 
     #[test]
     fn silence_is_behind() {
-        let mut survey = Survey { gap: Some("no census".to_owned()), ..Survey::default() };
-        assert_eq!(instances(&goal(), &survey, &[])[0].name, UNLISTED);
-        assert_eq!(servers(&goal(), &survey)[0].name, UNLISTED);
+        let mut reported =
+            ReportedKeys { why_incomplete: Some("no census".to_owned()), ..ReportedKeys::default() };
+        assert_eq!(instances(&goal(), &reported, &[])[0].name, UNLISTED);
+        assert_eq!(servers(&goal(), &reported)[0].name, UNLISTED);
 
         let mut report =
             KeysReport { instance: "a".into(), missing: vec!["b".into()], ..KeysReport::default() };
         report.own.keys.signer = goal().signer;
-        survey.instances.push(report);
-        assert_eq!(instances(&goal(), &survey, &[])[0].name, "b");
-        assert_eq!(instances(&goal(), &survey, &["a".into()])[0].name, "b");
+        reported.instances.push(report);
+        assert_eq!(instances(&goal(), &reported, &[])[0].name, "b");
+        assert_eq!(instances(&goal(), &reported, &["a".into()])[0].name, "b");
 
         let without_b = PhaseGoal { removed_instances: ["b".to_owned()].into(), ..goal() };
-        assert_eq!(instances(&without_b, &survey, &["a".into(), "c".into()])[0].name, "c");
-        assert!(instances(&without_b, &survey, &["a".into()]).is_empty());
+        assert_eq!(instances(&without_b, &reported, &["a".into(), "c".into()])[0].name, "c");
+        assert!(instances(&without_b, &reported, &["a".into()]).is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! `quartermaster rotate`: replaces the signing key, the CA or the provisioning token of a running network.
 //!
 //! A rotation has phases, and a phase ends when all brokers, instances and servers have its keys. `site::rotation`
-//! has the phases and their files, which the operator copies to brokers and instances. Here, `survey` and `broker`
+//! has the phases and their files, which the operator copies to brokers and instances. Here, `reported` and `broker`
 //! observe the network, `behind` determines who lacks the keys, and `watch` repeats that until the phase may end.
 //!
 //! The site directory is not locked during that wait, so that its files can be installed. It is opened again
@@ -15,7 +15,7 @@
 mod behind;
 mod broker;
 mod outcome;
-mod survey;
+mod reported;
 mod watch;
 
 use std::time::Duration;
@@ -29,7 +29,7 @@ use serde_json::json;
 
 use self::behind::Behind;
 use self::outcome::Outcome;
-use self::survey::Survey;
+use self::reported::ReportedKeys;
 use self::watch::PhaseWatch;
 use crate::cli::control::AccessArgs;
 use crate::site::rotation::{KeyKind, Phase, Rotation};
@@ -347,14 +347,14 @@ impl RotateArgs {
     /// Shows who is behind, or outside of a rotation who has which keys.
     fn status(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         if !self.has_site() {
-            outcome.show_holders(Survey::take(&self.access));
+            outcome.show_holders(ReportedKeys::collect(&self.access));
             return Ok(());
         }
 
         let Some(watch) = self.watch()? else {
             let access = self.access_to(&self.open()?);
             outcome.say("No rotation is in progress.");
-            outcome.show_holders(Survey::take(&access));
+            outcome.show_holders(ReportedKeys::collect(&access));
             return Ok(());
         };
 

@@ -10,7 +10,7 @@ use quartermaster_common::telemetry::plain_text;
 use serde::Serialize;
 
 use super::behind::{Behind, MemberKind};
-use super::survey::Survey;
+use super::reported::ReportedKeys;
 use crate::site::rotation::{KeyKind, Phase, Rotation};
 
 /// The maximum number of names in a group of the text. Members that are left behind are all named.
@@ -88,12 +88,12 @@ impl Outcome {
     }
 
     /// Groups instances and servers by their keys. An incomplete survey makes the command fail.
-    pub(crate) fn show_holders(&mut self, survey: Survey) {
+    pub(crate) fn show_holders(&mut self, reported: ReportedKeys) {
         let mut found = BTreeMap::<_, Vec<_>>::new();
-        for report in survey.instances {
+        for report in reported.instances {
             found.entry((MemberKind::Instance, report.own.keys, None)).or_default().push(report.instance);
         }
-        for host in survey.servers {
+        for host in reported.servers {
             found
                 .entry((MemberKind::Server, host.keys, Some(host.state.name())))
                 .or_default()
@@ -106,10 +106,10 @@ impl Outcome {
             self.holders.push(group);
         }
 
-        let failures = survey.failed.into_iter().map(|(name, why)| format!("{name}: {why}"));
-        for gap in failures.chain(survey.gap) {
+        let failures = reported.failed.into_iter().map(|(name, why)| format!("{name}: {why}"));
+        for why in failures.chain(reported.why_incomplete) {
             self.ok = false;
-            self.say(format!("The list is incomplete: {}", plain_text(&gap, false)));
+            self.say(format!("The list is incomplete: {}", plain_text(&why, false)));
         }
     }
 

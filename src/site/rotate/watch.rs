@@ -13,7 +13,7 @@ use quartermaster_kit::time::rounded;
 
 use super::behind::{self, Behind, MemberKind};
 use super::broker::Handshake;
-use super::survey::Survey;
+use super::reported::ReportedKeys;
 use crate::api::servers;
 use crate::cli::control::AccessArgs;
 use crate::site::Description;
@@ -39,55 +39,55 @@ pub(super) struct Observation {
     pub behind: Vec<Behind>,
     /// Servers that `--force` passed over in an earlier phase. They are still called, but not waited for.
     pub left_behind: Vec<Behind>,
-    survey: Survey,
+    reported: ReportedKeys,
 }
 
 impl Observation {
     /// Whether some servers should have the keys of the phase, and none of them answers.
     pub(crate) fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
         let mut caught_up =
-            self.survey.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
-        self.survey.is_fresh && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
+            self.reported.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
+        self.reported.is_after_scan && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
     }
 }
 
 impl PhaseWatch {
     /// Observes brokers, instances and servers once, and changes nothing.
     pub(super) fn look(&self) -> Observation {
-        let seen = self.judge(Survey::take(&self.access));
+        let seen = self.judge(ReportedKeys::collect(&self.access));
 
         // A census is costly, so it waits until nothing else is in the way.
         let may_end = seen.behind.is_empty() || self.is_forced;
         let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && may_end;
-        if would_drop_a_key { self.judge(Survey::take_fresh(&self.access)) } else { seen }
+        if would_drop_a_key { self.judge(ReportedKeys::collect_after_scan(&self.access)) } else { seen }
     }
 
-    fn judge(&self, survey: Survey) -> Observation {
+    fn judge(&self, reported: ReportedKeys) -> Observation {
         let Self { rotation, goal, description, .. } = self;
         let mut all = Vec::new();
 
         // Brokers only matter if the phase is about the CA that they trust, or that their certificate is
         // from.
         if goal.brokers_verify || goal.brokers_present {
-            all.extend(self.brokers_behind(&survey));
+            all.extend(self.brokers_behind(&reported));
         }
 
         // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
         // which the site's description doesn't list.
         let names_instances = description.cluster && !description.kubernetes;
         let described = if names_instances { description.instances.as_slice() } else { &[] };
-        all.extend(behind::instances(goal, &survey, described));
-        all.extend(behind::servers(goal, &survey));
+        all.extend(behind::instances(goal, &reported, described));
+        all.extend(behind::servers(goal, &reported));
 
         let is_left_behind = |member: &Behind| {
             member.kind == MemberKind::Server && rotation.left_behind.contains(&member.name)
         };
         let (left_behind, behind) = all.into_iter().partition(is_left_behind);
-        Observation { behind, left_behind, survey }
+        Observation { behind, left_behind, reported }
     }
 
     /// Checks the brokers of the site directory, and those of every further network that an instance monitors.
-    fn brokers_behind(&self, survey: &Survey) -> Vec<Behind> {
+    fn brokers_behind(&self, reported: &ReportedKeys) -> Vec<Behind> {
         let timeout = self.access.timeout;
         let own = self.description.brokers.iter().filter_map(|broker| {
             let handshake = Handshake::with(broker.host(), broker.port(), timeout);
@@ -95,7 +95,7 @@ impl PhaseWatch {
         });
 
         let mut reported: BTreeMap<_, _> =
-            survey.instances.iter().flat_map(|report| &report.network_brokers).collect();
+            reported.instances.iter().flat_map(|report| &report.network_brokers).collect();
         for broker in &self.description.brokers {
             reported.remove(&format!("{}:{}", broker.host(), broker.port()));
         }
@@ -144,14 +144,15 @@ impl PhaseWatch {
         }
 
         let members = seen.behind.iter().chain(&seen.left_behind);
-        let wanted = members.filter(|member| member.needs_call && !reprovisioned.contains(&member.name));
+        let wanted =
+            members.filter(|member| member.needs_reprovision && !reprovisioned.contains(&member.name));
         let names: Vec<_> = wanted.map(|member| member.name.clone()).collect();
         if names.is_empty() {
             return;
         }
 
         let why = format!("rotation of the {}", self.rotation.kind);
-        match seen.survey.reprovision(&self.access, &names, &why, self.max_failures) {
+        match seen.reported.reprovision(&self.access, &names, &why, self.max_failures) {
             Ok(time) => {
                 say(&format!(
                     "Reprovisioning {}, which takes about {}.\n",

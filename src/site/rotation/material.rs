@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use super::{KeyKind, KeySide, Phase, Rotation};
 use crate::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, password};
 use crate::site::verify::require_accepted;
-use crate::site::{Files, LoginKind, Site, SiteError, offline};
+use crate::site::{CredentialKind, Files, Site, SiteError, offline};
 
 /// Where a file is kept while the rotation lasts.
 fn kept(key_set: KeySide, name: &str) -> String {
@@ -186,11 +186,11 @@ pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), Si
             if rotation.phase >= Phase::Reissue && site.description.certificates {
                 install_signer(site, key_set)?;
             }
-            // `rotation.logins` is the side that has signed them, so they are replaced only once.
-            if rotation.phase >= Phase::Switch && rotation.logins != key_set {
+            // `rotation.own_certificates` is the side that has signed them, so they are replaced only once.
+            if rotation.phase >= Phase::Switch && rotation.own_certificates != key_set {
                 install_authority(site, key_set)?;
                 discard_certificates(site);
-                rotation.logins = key_set;
+                rotation.own_certificates = key_set;
             }
         }
     }
@@ -275,11 +275,11 @@ fn discard_certificates(site: &mut Site) {
         site.history.control_keys.clear();
     }
 
-    for login in site.logins() {
-        let has_certificate = site.description.certificates || login.kind == LoginKind::Broker;
-        if has_certificate && login.kind != LoginKind::Signer {
-            site.files.remove(&format!("{}.pem", login.stem));
-            site.files.remove(&format!("{}.key", login.stem));
+    for credential in site.credentials() {
+        let has_certificate = site.description.certificates || credential.kind == CredentialKind::Broker;
+        if has_certificate && credential.kind != CredentialKind::Signer {
+            site.files.remove(&format!("{}.pem", credential.stem));
+            site.files.remove(&format!("{}.key", credential.stem));
         }
     }
 }

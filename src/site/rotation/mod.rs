@@ -95,7 +95,8 @@ pub(crate) struct Rotation {
     /// When the phase began, in Unix seconds.
     since: i64,
     /// Which of the two root CAs has signed the certificates in the site's folder at present.
-    logins: KeySide,
+    #[serde(rename = "logins")]
+    own_certificates: KeySide,
     /// The servers that `--force` has passed over. Later phases don't wait for them.
     pub left_behind: BTreeSet<String>,
 }
@@ -155,7 +156,7 @@ impl Rotation {
             phase,
             is_rollback: false,
             since: 0,
-            logins: KeySide::Old,
+            own_certificates: KeySide::Old,
             left_behind: BTreeSet::new(),
         };
         rotation.enter(site)

@@ -88,15 +88,19 @@ impl SettingType for String {
     }
 
     fn show(&self) -> Json {
-        without_login(self).into()
+        without_credentials(self).into()
     }
 }
 
 /// Removes the user and password from a URL. Returns other texts unchanged.
-fn without_login(text: &str) -> String {
+fn without_credentials(text: &str) -> String {
     let Ok(mut url) = url::Url::parse(text) else {
         // A password with a slash makes the address invalid.
-        return if text.contains("://") { crate::login::without_login(text) } else { text.to_owned() };
+        return if text.contains("://") {
+            crate::address::without_credentials(text)
+        } else {
+            text.to_owned()
+        };
     };
     if url.username().is_empty() && url.password().is_none() {
         return text.to_owned();

@@ -4,7 +4,7 @@
 //! nothing. Orchard is the program from which the protocol comes; it tolerates less than Quartermaster, so
 //! what would break it has a verdict of its own.
 //!
-//! `Odd` is a minor deviation, and `Bad` a violation of the protocol that doesn't affect Orchard.
+//! `MinorDeviation` is a minor deviation, and `Violation` a violation of the protocol that doesn't affect Orchard.
 //! `setup.described()` starts a process and reads its schema; `setup.ready()` also configures it.
 //! `setup.hello` has the extensions that both sides support, and is `None` for a provider that declares none.
 
@@ -21,7 +21,7 @@ use quartermaster_providers::provider::Probed;
 use tokio::time::Instant;
 
 use super::process::{LIMITS, TestedExit, TestedProcess};
-use super::{CaseResult, CheckReport, CheckSetup, Verdict};
+use super::{CaseOutcome, CaseResult, CheckReport, CheckSetup};
 
 /// Timeout for the provider to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,12 +34,12 @@ pub(crate) async fn describe(
     orphans: &Orphans,
     timeout: Duration,
     probed: Option<&Probed>,
-) -> Result<(Arc<Schema>, Verdict), Verdict> {
+) -> Result<(Arc<Schema>, CaseOutcome), CaseOutcome> {
     let mut process = TestedProcess::start(launch, orphans).await?;
     let body = process
         .ask(Call::Describe, timeout)
         .await
-        .map_err(|error| Verdict::StopsOrchard(error.to_string()))?;
+        .map_err(|error| CaseOutcome::StopsOrchard(error.to_string()))?;
     let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
     process.check_lines()?;
 
@@ -52,11 +52,11 @@ pub(crate) async fn describe(
 
 /// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect
 /// Orchard.
-pub(crate) fn refused(error: &ProviderError, why: String) -> Verdict {
+pub(crate) fn refused(error: &ProviderError, why: String) -> CaseOutcome {
     let is_bad_schema = error.host_code() == Some(HostCode::BadSchema);
     let only_ours =
         is_bad_schema && error.detail.as_ref().is_some_and(|faults| faults.lines().all(is_in_extension));
-    if only_ours { Verdict::Bad(why) } else { Verdict::StopsOrchard(why) }
+    if only_ours { CaseOutcome::Violation(why) } else { CaseOutcome::StopsOrchard(why) }
 }
 
 /// Reads a `SchemaFault`, which a [`ProviderError`] keeps only as a line of its detail: the dotted path of a
@@ -67,7 +67,7 @@ fn is_in_extension(fault: &str) -> bool {
 }
 
 /// The verdict on what this host tolerates: warnings and other remarks.
-pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
+pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> CaseOutcome {
     let mut all: Vec<String> = Vec::new();
     for text in warnings.iter().map(ToString::to_string).chain(remarks) {
         if !all.contains(&text) {
@@ -75,14 +75,14 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
         }
     }
 
-    if all.is_empty() { Verdict::Good } else { Verdict::Odd(all.join("; ")) }
+    if all.is_empty() { CaseOutcome::Good } else { CaseOutcome::MinorDeviation(all.join("; ")) }
 }
 
 /// Runs all cases from `configure` on. If the provider can't be configured, the others are left out.
 pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     let expected = "accepts its configuration";
     if let Err(error) = setup.ready().await {
-        report.add("configure", expected, Err(Verdict::StopsOrchard(error.to_string())));
+        report.add("configure", expected, Err(CaseOutcome::StopsOrchard(error.to_string())));
         return;
     }
     report.add("configure", expected, without_config(setup).await);
@@ -125,13 +125,13 @@ fn execute(action: &str, attrs: Members) -> Call {
     Call::Execute(Execute { action: action.to_owned(), attrs, ..Execute::default() })
 }
 
-/// Checks that the provider still responds, then returns `verdict`.
-async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict: Verdict) -> CaseResult {
+/// Checks that the provider still responds, then returns `outcome`.
+async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, outcome: CaseOutcome) -> CaseResult {
     let answer = process.ask(harmless_call(), setup.timeout).await;
     let answer = answer.map_err(|error| format!("the next request failed: {error}"))?;
 
     if let Some(id) = process.surplus().first() {
-        return Err(Verdict::StopsOrchard(format!(
+        return Err(CaseOutcome::StopsOrchard(format!(
             "the provider answered request {id}, which was never sent"
         )));
     }
@@ -139,8 +139,8 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict:
     process.check_lines()?;
 
     match answer {
-        Body::Error(_) => Ok(verdict),
-        Body::Result(_) => Err(Verdict::Bad(format!(
+        Body::Error(_) => Ok(outcome),
+        Body::Result(_) => Err(CaseOutcome::Violation(format!(
             "the provider reported success for the nonexistent action `{NO_SUCH_ACTION}`"
         ))),
     }
@@ -149,13 +149,15 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict:
 /// The verdict on a response that should be an error with this code.
 fn judge_error_code(body: Body, expected: &ErrorCode) -> CaseResult {
     match body {
-        Body::Error(error) if error.code == *expected => Ok(Verdict::Good),
-        Body::Error(error) => Ok(Verdict::Odd(format!(
+        Body::Error(error) if error.code == *expected => Ok(CaseOutcome::Good),
+        Body::Error(error) => Ok(CaseOutcome::MinorDeviation(format!(
             "the error code is `{}`, but should be `{}`",
             error.code,
             expected.as_str()
         ))),
-        Body::Result(_) => Err(Verdict::Bad("the provider returned a result instead of an error".to_owned())),
+        Body::Result(_) => {
+            Err(CaseOutcome::Violation("the provider returned a result instead of an error".to_owned()))
+        }
     }
 }
 
@@ -168,7 +170,7 @@ fn raw_request(process: &mut TestedProcess, method: &str, params: &str) -> (Call
 /// Orchard leaves out an empty `config`, so a provider without settings or extensions must accept that.
 async fn without_config(setup: &CheckSetup) -> CaseResult {
     if !setup.config.is_empty() || setup.hello.is_some() {
-        return Ok(Verdict::Good);
+        return Ok(CaseOutcome::Good);
     }
 
     let mut process = setup.described().await?;
@@ -176,32 +178,34 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
     let body = process.exchange(&[&frame], id, setup.timeout).await.map_err(|error| error.to_string());
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
     result.map_err(|error| {
-        Verdict::StopsOrchard(format!("`configure` fails if the empty field `config` is omitted: {error}"))
+        CaseOutcome::StopsOrchard(format!(
+            "`configure` fails if the empty field `config` is omitted: {error}"
+        ))
     })?;
-    Ok(Verdict::Good)
+    Ok(CaseOutcome::Good)
 }
 
 async fn unknown_method(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let (id, frame) = raw_request(&mut process, "x/no_such_method", "{}");
     let body = process.exchange(&[&frame], id, setup.timeout).await?;
-    let verdict = judge_error_code(body, &ErrorCode::UnknownMethod)?;
-    still_answers(setup, &mut process, verdict).await
+    let outcome = judge_error_code(body, &ErrorCode::UnknownMethod)?;
+    still_answers(setup, &mut process, outcome).await
 }
 
 async fn unknown_action(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let body = process.ask(harmless_call(), setup.timeout).await?;
-    let verdict = judge_error_code(body, &ErrorCode::UnknownAction)?;
-    still_answers(setup, &mut process, verdict).await
+    let outcome = judge_error_code(body, &ErrorCode::UnknownAction)?;
+    still_answers(setup, &mut process, outcome).await
 }
 
 async fn unconfigured(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.described().await?;
     match process.ask(harmless_call(), setup.timeout).await? {
-        Body::Error(_) => Ok(Verdict::Good),
+        Body::Error(_) => Ok(CaseOutcome::Good),
         Body::Result(_) => {
-            Err(Verdict::Bad("the provider reported success before it was configured".to_owned()))
+            Err(CaseOutcome::Violation("the provider reported success before it was configured".to_owned()))
         }
     }
 }
@@ -215,7 +219,7 @@ async fn pieces(setup: &CheckSetup) -> CaseResult {
 
     let is_sequential = setup.hello.as_ref().is_none_or(|hello| hello.max_in_flight < 2);
     if is_sequential {
-        return still_answers(setup, &mut process, Verdict::Good).await;
+        return still_answers(setup, &mut process, CaseOutcome::Good).await;
     }
 
     let (first, mut both) = process.frame(harmless_call())?;
@@ -226,7 +230,7 @@ async fn pieces(setup: &CheckSetup) -> CaseResult {
         .exchange(&[], second, setup.timeout)
         .await
         .map_err(|error| format!("the second of two requests in a single write failed: {error}"))?;
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 /// Sends an attribute with this value.
@@ -234,7 +238,7 @@ async fn text(setup: &CheckSetup, value: &str) -> CaseResult {
     let mut process = setup.ready().await?;
     let attrs = Members::from([("x".to_owned(), Value::from(value))]);
     process.ask(execute(NO_SUCH_ACTION, attrs), setup.timeout).await?;
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn large_id(setup: &CheckSetup) -> CaseResult {
@@ -244,10 +248,10 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     let frame = encode(&Request { id, call: harmless_call() }, &LIMITS).map_err(|error| error.to_string())?;
 
     match process.exchange(&[&frame], id, setup.timeout).await {
-        Ok(_) => still_answers(setup, &mut process, Verdict::Good).await,
+        Ok(_) => still_answers(setup, &mut process, CaseOutcome::Good).await,
         Err(error) => match process.surplus().first() {
             Some(other) => {
-                Err(Verdict::Bad(format!("the provider answered request {id} with the id {other}")))
+                Err(CaseOutcome::Violation(format!("the provider answered request {id} with the id {other}")))
             }
             None => Err(error.into()),
         },
@@ -260,9 +264,9 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
     let (id, frame) = raw_request(&mut process, "execute", &params);
     match process.exchange(&[&frame], id, setup.timeout).await? {
         Body::Error(error) if error.code == ErrorCode::InvalidRequest => {
-            Err(Verdict::Bad(format!("the provider rejects unknown fields: {}", error.message)))
+            Err(CaseOutcome::Violation(format!("the provider rejects unknown fields: {}", error.message)))
         }
-        _ => still_answers(setup, &mut process, Verdict::Good).await,
+        _ => still_answers(setup, &mut process, CaseOutcome::Good).await,
     }
 }
 
@@ -277,12 +281,12 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
 
     let call = Execute { action: NO_SUCH_ACTION.to_owned(), undo: UndoRequest::Auto, ..Execute::default() };
     let body = process.ask(Call::Execute(call), setup.timeout).await;
-    let body = body.map_err(|error| Verdict::StopsOrchard(format!("{error}; {HINT}")))?;
+    let body = body.map_err(|error| CaseOutcome::StopsOrchard(format!("{error}; {HINT}")))?;
 
     if is_refusal(&body) && !is_always_refused {
-        return Err(Verdict::StopsOrchard(format!("the provider rejects the field `undo`; {HINT}")));
+        return Err(CaseOutcome::StopsOrchard(format!("the provider rejects the field `undo`; {HINT}")));
     }
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 /// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
@@ -306,17 +310,21 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
         let body = process
             .ask(Call::Execute(call), setup.timeout)
             .await
-            .map_err(|error| Verdict::StopsOrchard(error.to_string()))?;
+            .map_err(|error| CaseOutcome::StopsOrchard(error.to_string()))?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
             // A host code means that the response was invalid, and not that the provider reported a failure.
-            if error.host_code().is_some() { Verdict::StopsOrchard(why) } else { Verdict::Bad(why) }
+            if error.host_code().is_some() {
+                CaseOutcome::StopsOrchard(why)
+            } else {
+                CaseOutcome::Violation(why)
+            }
         })?;
         process.check_lines()?;
         warnings.extend(done.warnings);
 
         declared.read_outputs(&done.value.outputs).map_err(|complaints| {
-            Verdict::StopsOrchard(format!(
+            CaseOutcome::StopsOrchard(format!(
                 "the outputs do not match the schema: {}",
                 ValidationError::join(&complaints)
             ))
@@ -344,9 +352,9 @@ async fn execute_undo(
     setup: &CheckSetup,
     process: &mut TestedProcess,
     mut undo: Invocation,
-) -> Result<(), Verdict> {
+) -> Result<(), CaseOutcome> {
     if let Some(warning) = setup.schema.read_undo(&mut undo) {
-        return Err(Verdict::StopsOrchard(warning.to_string()));
+        return Err(CaseOutcome::StopsOrchard(warning.to_string()));
     }
 
     let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
@@ -355,7 +363,7 @@ async fn execute_undo(
     if let Err(error) = answer.execute()
         && !error.code.is_undone()
     {
-        return Err(Verdict::Bad(format!("the undo action `{back}` failed: {error}")));
+        return Err(CaseOutcome::Violation(format!("the undo action `{back}` failed: {error}")));
     }
     Ok(())
 }
@@ -365,20 +373,20 @@ async fn shutdown(setup: &CheckSetup) -> CaseResult {
     process.ask(Call::Shutdown, EXIT_TIMEOUT).await?.shutdown().map_err(|error| error.to_string())?;
 
     match process.end(EXIT_TIMEOUT).await? {
-        TestedExit::Success => Ok(Verdict::Good),
-        TestedExit::Other(other) => Ok(Verdict::Odd(format!("the provider {other}"))),
+        TestedExit::Success => Ok(CaseOutcome::Good),
+        TestedExit::Other(other) => Ok(CaseOutcome::MinorDeviation(format!("the provider {other}"))),
     }
 }
 
 async fn end_of_input(setup: &CheckSetup) -> CaseResult {
     setup.ready().await?.end(EXIT_TIMEOUT).await?;
-    Ok(Verdict::Good)
+    Ok(CaseOutcome::Good)
 }
 
 /// The test cases for the protocol extensions that the provider declares.
 async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
     let has = |extension| setup.hello.as_ref().is_some_and(|hello| hello.has(extension));
-    let skipped = || -> CaseResult { Ok(Verdict::Skipped("not declared".to_owned())) };
+    let skipped = || -> CaseResult { Ok(CaseOutcome::Skipped("not declared".to_owned())) };
 
     let result = if has(Extension::MaxInFlight) { in_flight(setup).await } else { skipped() };
     report.add("in flight", "handles as many concurrent calls as it declares", result);
@@ -416,13 +424,13 @@ async fn in_flight(setup: &CheckSetup) -> CaseResult {
             .await
             .map_err(|error| format!("with {many} concurrent calls: {error}"))?;
     }
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn ping(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     process.ask(Call::Ping, setup.timeout).await?.ping().map_err(|error| error.to_string())?;
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn cancel(setup: &CheckSetup) -> CaseResult {
@@ -433,7 +441,7 @@ async fn cancel(setup: &CheckSetup) -> CaseResult {
     let late = Cancel { id, reason: "cancelled".to_owned(), grace_ms: 10_000 };
     let frame = encode_cancel(&late, &LIMITS).map_err(|error| error.to_string())?;
     process.write(&frame).await?;
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn lookup(setup: &CheckSetup) -> CaseResult {
@@ -441,19 +449,19 @@ async fn lookup(setup: &CheckSetup) -> CaseResult {
     let key = "quartermaster-check/never".to_owned();
     let reply = process.ask(Call::Lookup { key }, setup.timeout).await?;
     match reply.lookup().map_err(|error| error.to_string())?.value {
-        LookupResult::Absent => still_answers(setup, &mut process, Verdict::Good).await,
-        _ => {
-            Err(Verdict::Bad("the provider did not return `absent` for a key that was never used".to_owned()))
-        }
+        LookupResult::Absent => still_answers(setup, &mut process, CaseOutcome::Good).await,
+        _ => Err(CaseOutcome::Violation(
+            "the provider did not return `absent` for a key that was never used".to_owned(),
+        )),
     }
 }
 
 async fn validate(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    let Some(action) = setup.schema.actions.keys().next() else { return Ok(Verdict::Good) };
+    let Some(action) = setup.schema.actions.keys().next() else { return Ok(CaseOutcome::Good) };
     let call = Validate { action: action.clone(), ..Validate::default() };
     process.ask(Call::Validate(call), setup.timeout).await?.validate().map_err(|error| error.to_string())?;
-    still_answers(setup, &mut process, Verdict::Good).await
+    still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 #[cfg(test)]
@@ -468,7 +476,8 @@ mod tests {
             let fault = SchemaFault { place: place.to_owned(), message: "not like a.x_b".to_owned() };
             ProviderError::from(SchemaError::Faults(vec![fault]))
         };
-        let stops = |error: &ProviderError| matches!(refused(error, String::new()), Verdict::StopsOrchard(_));
+        let stops =
+            |error: &ProviderError| matches!(refused(error, String::new()), CaseOutcome::StopsOrchard(_));
 
         assert!(!stops(&schema("actions.add.x_undo")));
         assert!(stops(&schema("actions.add.attrs")));

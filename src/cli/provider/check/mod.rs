@@ -168,7 +168,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
 
     let expected = "answers `describe` in time, with the same schema";
     let described = cases::describe(&launch, &orphans, timeout, probed.as_ref().ok()).await;
-    report.add("describe", expected, described.clone().map(|(_, verdict)| verdict));
+    report.add("describe", expected, described.clone().map(|(_, outcome)| outcome));
     let Ok((schema, _)) = described else { return report };
     report.provider = Some(format!("{} {}", schema.name, schema.version).trim().to_owned());
 
@@ -176,7 +176,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
         Ok(config) => config,
         Err(complaints) => {
             let why = format!("--config does not match the schema: {}", ValidationError::join(&complaints));
-            report.add("configure", "accepts its configuration", Err(Verdict::Bad(why)));
+            report.add("configure", "accepts its configuration", Err(CaseOutcome::Violation(why)));
             return report;
         }
     };
@@ -186,7 +186,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
         Ok(hello) => hello,
         Err(error) => {
             let expected = "requires only protocol extensions that Quartermaster supports";
-            report.add("require", expected, Err(Verdict::Bad(error.message)));
+            report.add("require", expected, Err(CaseOutcome::Violation(error.message)));
             return report;
         }
     };
@@ -199,39 +199,41 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
 /// The result of a test case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "verdict", content = "why")]
-pub(super) enum Verdict {
+pub(super) enum CaseOutcome {
     /// The provider behaves as expected.
     Good,
     /// The provider works, but deviates from the protocol in a minor way.
-    Odd(String),
+    #[serde(rename = "odd")]
+    MinorDeviation(String),
     /// The provider violates the protocol, but in a way that doesn't affect Orchard.
-    Bad(String),
+    #[serde(rename = "bad")]
+    Violation(String),
     /// Orchard would refuse the provider or fail the step.
     StopsOrchard(String),
     /// Not tested, with the reason.
     Skipped(String),
 }
 
-impl Verdict {
+impl CaseOutcome {
     const fn is_bad(&self) -> bool {
-        matches!(self, Self::Bad(_) | Self::StopsOrchard(_))
+        matches!(self, Self::Violation(_) | Self::StopsOrchard(_))
     }
 }
 
-impl From<String> for Verdict {
+impl From<String> for CaseOutcome {
     fn from(why: String) -> Self {
-        Self::Bad(why)
+        Self::Violation(why)
     }
 }
 
-impl From<ProcessError> for Verdict {
+impl From<ProcessError> for CaseOutcome {
     fn from(error: ProcessError) -> Self {
-        Self::Bad(error.to_string())
+        Self::Violation(error.to_string())
     }
 }
 
 /// The verdict on a test case. An `Err` ended it early.
-pub(super) type CaseResult = Result<Verdict, Verdict>;
+pub(super) type CaseResult = Result<CaseOutcome, CaseOutcome>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct TestCase {
@@ -239,7 +241,7 @@ pub(super) struct TestCase {
     /// The expected behaviour.
     pub expected: &'static str,
     #[serde(flatten)]
-    pub verdict: Verdict,
+    pub outcome: CaseOutcome,
 }
 
 /// The results of all test cases.
@@ -253,32 +255,32 @@ pub(super) struct CheckReport {
 
 impl CheckReport {
     pub(super) fn add(&mut self, case: &'static str, expected: &'static str, result: CaseResult) {
-        let (Ok(verdict) | Err(verdict)) = result;
-        self.cases.push(TestCase { case, expected, verdict });
+        let (Ok(outcome) | Err(outcome)) = result;
+        self.cases.push(TestCase { case, expected, outcome });
     }
 
-    fn count(&self, which: impl Fn(&Verdict) -> bool) -> usize {
-        self.cases.iter().filter(|case| which(&case.verdict)).count()
+    fn count(&self, which: impl Fn(&CaseOutcome) -> bool) -> usize {
+        self.cases.iter().filter(|case| which(&case.outcome)).count()
     }
 
     pub(super) fn text(&self) -> String {
         let mut table = table(&["case", "a good provider", "found"]);
-        for TestCase { case, expected, verdict } in &self.cases {
-            let found = match verdict {
-                Verdict::Good => "good".to_owned(),
-                Verdict::Odd(why) => format!("odd: {why}"),
-                Verdict::Bad(why) => format!("BAD: {why}"),
-                Verdict::StopsOrchard(why) => format!("BAD, breaks Orchard: {why}"),
-                Verdict::Skipped(why) => format!("not tried: {why}"),
+        for TestCase { case, expected, outcome } in &self.cases {
+            let found = match outcome {
+                CaseOutcome::Good => "good".to_owned(),
+                CaseOutcome::MinorDeviation(why) => format!("odd: {why}"),
+                CaseOutcome::Violation(why) => format!("BAD: {why}"),
+                CaseOutcome::StopsOrchard(why) => format!("BAD, breaks Orchard: {why}"),
+                CaseOutcome::Skipped(why) => format!("not tried: {why}"),
             };
             table.add_row([*case, *expected, found.as_str()]);
         }
 
-        let bad = self.count(Verdict::is_bad);
-        let stops = self.count(|verdict| matches!(verdict, Verdict::StopsOrchard(_)));
-        let odd = self.count(|verdict| matches!(verdict, Verdict::Odd(_)));
-        let skipped = self.count(|verdict| matches!(verdict, Verdict::Skipped(_)));
-        let good = self.count(|verdict| *verdict == Verdict::Good);
+        let bad = self.count(CaseOutcome::is_bad);
+        let stops = self.count(|outcome| matches!(outcome, CaseOutcome::StopsOrchard(_)));
+        let odd = self.count(|outcome| matches!(outcome, CaseOutcome::MinorDeviation(_)));
+        let skipped = self.count(|outcome| matches!(outcome, CaseOutcome::Skipped(_)));
+        let good = self.count(|outcome| *outcome == CaseOutcome::Good);
 
         let table = fitted(table, usize::MAX);
         let who = self.provider.as_deref().unwrap_or("not a provider");
@@ -294,6 +296,6 @@ impl CheckReport {
 
     /// Success if no case failed.
     pub(super) fn exit(&self) -> Exit {
-        if self.count(Verdict::is_bad) == 0 { Exit::Success } else { Exit::Failure }
+        if self.count(CaseOutcome::is_bad) == 0 { Exit::Success } else { Exit::Failure }
     }
 }

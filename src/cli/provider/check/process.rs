@@ -18,7 +18,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::Verdict;
+use super::CaseOutcome;
 
 /// Limits of a frame, the same as those of a host by default.
 pub(crate) const LIMITS: Limits = Limits::PROVIDER;
@@ -198,9 +198,11 @@ impl TestedProcess {
 
     /// Fails if the process wrote a line that would confuse Orchard, which takes the next line for the
     /// response.
-    pub(crate) fn check_lines(&self) -> Result<(), Verdict> {
+    pub(crate) fn check_lines(&self) -> Result<(), CaseOutcome> {
         match self.output.wrong_line {
-            Some(what) => Err(Verdict::StopsOrchard(format!("the provider wrote {what} to standard output"))),
+            Some(what) => {
+                Err(CaseOutcome::StopsOrchard(format!("the provider wrote {what} to standard output")))
+            }
             None => Ok(()),
         }
     }

@@ -32,16 +32,16 @@ pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
 const SIGNER_CALLER: &str = "provisioner_signer";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Login {
+pub(crate) struct Credential {
     /// Its files are `STEM.pem` and `STEM.key`, or `STEM.jwt` and `STEM.seed`. A broker can have all four.
     pub stem: String,
     /// The name in its certificate or token.
     pub name: String,
-    pub kind: LoginKind,
+    pub kind: CredentialKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LoginKind {
+pub(crate) enum CredentialKind {
     Broker,
     /// The login with which instances reach servers in provisioning mode.
     Provisioner,
@@ -55,64 +55,69 @@ pub(crate) enum LoginKind {
 
 impl Description {
     /// All logins that a site with this description has.
-    pub(super) fn logins(&self) -> Vec<Login> {
-        let mut logins = Vec::new();
+    pub(super) fn credentials(&self) -> Vec<Credential> {
+        let mut credentials = Vec::new();
         let mut add = |stem: &str, name: &str, kind| {
-            logins.push(Login { stem: stem.to_owned(), name: name.to_owned(), kind });
+            credentials.push(Credential { stem: stem.to_owned(), name: name.to_owned(), kind });
         };
 
         if self.uses_tokens() {
-            add("provisioner/provisioner", "provisioner", LoginKind::Provisioner);
-            add("provisioner/signer", SIGNER_CALLER, LoginKind::Signer);
-            add("provisioner/fleet", "quartermaster", LoginKind::Fleet);
+            add("provisioner/provisioner", "provisioner", CredentialKind::Provisioner);
+            add("provisioner/signer", SIGNER_CALLER, CredentialKind::Signer);
+            add("provisioner/fleet", "quartermaster", CredentialKind::Fleet);
         } else {
-            add("provisioner/provisioner", &self.caller("quartermaster"), LoginKind::Provisioner);
+            add("provisioner/provisioner", &self.caller("quartermaster"), CredentialKind::Provisioner);
             if self.vault.is_none() {
-                add("provisioner/signer", SIGNER_NAME, LoginKind::Signer);
+                add("provisioner/signer", SIGNER_NAME, CredentialKind::Signer);
             }
         }
 
         for operator in self.operators() {
-            let kind =
-                if operator.role == OperatorRole::Admin { LoginKind::Admin } else { LoginKind::Reader };
+            let kind = if operator.role == OperatorRole::Admin {
+                CredentialKind::Admin
+            } else {
+                CredentialKind::Reader
+            };
             add(&operator.stem(), &self.caller(&operator.name), kind);
         }
         for broker in self.own_brokers() {
-            add(&format!("{}/broker", self.folder_of(broker)), broker.host(), LoginKind::Broker);
+            add(&format!("{}/broker", self.folder_of(broker)), broker.host(), CredentialKind::Broker);
         }
-        logins
+        credentials
     }
 }
 
 impl Site {
-    pub(crate) fn logins(&self) -> Vec<Login> {
-        self.description.logins()
+    pub(crate) fn credentials(&self) -> Vec<Credential> {
+        self.description.credentials()
     }
 
     /// Makes the logins that are new in the description, were removed by this change, or were asked for.
-    pub(super) fn update_logins(&mut self) -> Result<(), SiteError> {
-        let known = self.applied.logins();
+    pub(super) fn update_credentials(&mut self) -> Result<(), SiteError> {
+        let known = self.applied.credentials();
         let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
 
-        for login in self.logins().iter().filter(|login| login.kind != LoginKind::Broker) {
-            if known.contains(login) && !self.lacks(&login.stem, endings) {
+        for credential in
+            self.credentials().iter().filter(|credential| credential.kind != CredentialKind::Broker)
+        {
+            if known.contains(credential) && !self.lacks(&credential.stem, endings) {
                 continue;
             }
 
             if self.description.uses_tokens() {
-                self.make_token(login)?;
-            } else if login.kind == LoginKind::Signer {
+                self.make_token(credential)?;
+            } else if credential.kind == CredentialKind::Signer {
                 // This refuses the CA of another network.
                 self.trusted_authority()?;
-                self.make_signer(&login.stem)?;
+                self.make_signer(&credential.stem)?;
             } else {
-                self.make_certificate(login)?;
+                self.make_certificate(credential)?;
             }
         }
 
         let brokers = self.description.own_brokers().to_vec();
         for broker in &brokers {
-            self.update_broker_login(broker)?;
+            self.update_broker_credentials(broker)?;
         }
 
         if self.lacks("provisioner/admin", ["token"]) {
@@ -149,9 +154,12 @@ impl Site {
     /// Makes a key that signs for servers, with its token or certificate.
     pub(crate) fn make_signer(&mut self, stem: &str) -> Result<(), SiteError> {
         if self.description.uses_tokens() {
-            let login =
-                Login { stem: stem.to_owned(), name: SIGNER_CALLER.to_owned(), kind: LoginKind::Signer };
-            return self.make_token(&login);
+            let credential = Credential {
+                stem: stem.to_owned(),
+                name: SIGNER_CALLER.to_owned(),
+                kind: CredentialKind::Signer,
+            };
+            return self.make_token(&credential);
         }
 
         let uses_vault = self.description.vault.is_some();
@@ -180,22 +188,22 @@ impl Site {
         Ok(())
     }
 
-    fn make_token(&mut self, login: &Login) -> Result<(), SiteError> {
-        let role = match login.kind {
-            LoginKind::Provisioner => ClientRole::Provisioner,
-            LoginKind::Signer => ClientRole::Signer,
-            LoginKind::Fleet => ClientRole::Fleet,
+    fn make_token(&mut self, credential: &Credential) -> Result<(), SiteError> {
+        let role = match credential.kind {
+            CredentialKind::Provisioner => ClientRole::Provisioner,
+            CredentialKind::Signer => ClientRole::Signer,
+            CredentialKind::Fleet => ClientRole::Fleet,
             _ => ClientRole::Admin,
         };
-        let name = format!("{}.jwt", login.stem);
+        let name = format!("{}.jwt", credential.stem);
         let issuer = self.issuer()?;
-        let key = keys::seed(&login.stem, &mut self.files)?;
+        let key = keys::seed(&credential.stem, &mut self.files)?;
 
         let terms = token_terms(Some(self.description.validity))?;
-        let mut token = role.token(&login.name, &key, &issuer, terms)?;
+        let mut token = role.token(&credential.name, &key, &issuer, terms)?;
 
         // A reader's token is that of an admin with fewer permissions.
-        if login.kind == LoginKind::Reader {
+        if credential.kind == CredentialKind::Reader {
             let claims =
                 parse_client(&token).map_err(|error| unusable(&self.files.path(&name), causes(&error)))?;
             // Any request to a server needs `fleet_management`. Its policy decides which ones it answers.
@@ -211,7 +219,7 @@ impl Site {
         Ok(())
     }
 
-    fn make_certificate(&mut self, Login { stem, name, .. }: &Login) -> Result<(), SiteError> {
+    fn make_certificate(&mut self, Credential { stem, name, .. }: &Credential) -> Result<(), SiteError> {
         let authority = self.trusted_authority()?;
         // Requests are signed with RSA.
         let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
@@ -224,7 +232,7 @@ impl Site {
     }
 
     /// A broker needs a certificate for all of its host names, and in a network with tokens also a token.
-    fn update_broker_login(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
+    fn update_broker_credentials(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
         let stem = format!("{}/broker", self.description.folder_of(broker));
         let validity = self.description.validity;
         let hosts = self.description.hosts_of(broker);
@@ -270,16 +278,16 @@ impl Site {
         }
 
         let issuer = self.issuer().ok();
-        for login in self.logins() {
-            let (sends, receives) = match login.kind {
-                LoginKind::Fleet => (REPLIES, REQUESTS),
-                LoginKind::Admin | LoginKind::Reader => (REQUESTS, REPLIES),
+        for credential in self.credentials() {
+            let (sends, receives) = match credential.kind {
+                CredentialKind::Fleet => (REPLIES, REQUESTS),
+                CredentialKind::Admin | CredentialKind::Reader => (REQUESTS, REPLIES),
                 _ => continue,
             };
             let sends = format!("{sends}.>");
             let receives = format!("{receives}.>");
 
-            let name = format!("{}.jwt", login.stem);
+            let name = format!("{}.jwt", credential.stem);
             let token = self.files.get(&name)?.unwrap_or_default();
             let Ok(mut claims) = parse_client(token.trim()) else { continue };
 
@@ -292,7 +300,7 @@ impl Site {
                 self.files.secret(name, sign_claims(&claims, issuer)?);
             }
 
-            if login.kind == LoginKind::Fleet {
+            if credential.kind == CredentialKind::Fleet {
                 self.history.serves_operators = true;
             }
         }
@@ -353,7 +361,7 @@ impl Site {
 
     /// Signs provisioning.jwt. What an operator has added to the previous one stays.
     pub(crate) fn make_image_token(&mut self) -> Result<(), SiteError> {
-        let key = self.image_signer()?;
+        let key = self.image_signing_key()?;
         let urls = self.description.urls();
         let image = ImageToken {
             token: &self.shared.token,
@@ -392,7 +400,7 @@ impl Site {
     }
 
     /// The key that signs provisioning.jwt: the issuer, or a separate key in a network with certificates.
-    fn image_signer(&self) -> Result<SigningKey, SiteError> {
+    fn image_signing_key(&self) -> Result<SigningKey, SiteError> {
         const SEED: &str = "offline/image.seed";
         if self.description.uses_tokens() {
             return self.issuer();

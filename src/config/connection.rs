@@ -17,16 +17,21 @@ use crate::config::settings::Config;
 use crate::machine::SystemContext;
 
 /// The top-level keys of the YAML file that decide where a command connects, and how.
-const LOGIN_KEYS: [&str; 4] = ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];
+const CONNECTION_KEYS: [&str; 4] =
+    ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];
 
 /// Returns the configuration with the problems of its login, and the number of other errors.
-pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> (Loaded, usize) {
+pub(crate) fn load_connection(
+    file: &Path,
+    choria: Option<&Path>,
+    system: &SystemContext<'_>,
+) -> (Loaded, usize) {
     let mut faults = schema::faults(file, Path::new(""));
     let mut config = read_yaml(file, &mut faults);
 
     let mut syntax_errors = None;
     if config.is_none()
-        && let Some((part, part_faults)) = read_login_part(file)
+        && let Some((part, part_faults)) = read_connection_part(file)
     {
         syntax_errors = Some(faults.errors().count());
         config = Some(part);
@@ -35,7 +40,7 @@ pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemCont
 
     let Loaded { config, faults } = complete(config, faults, file, choria, system);
     let has_own_broker = config.as_ref().is_some_and(|config| config.control.server.is_some());
-    let matters = |fault: &Fault| config.is_none() || concerns_login(fault, has_own_broker);
+    let matters = |fault: &Fault| config.is_none() || concerns_connection(fault, has_own_broker);
 
     let others = syntax_errors.unwrap_or_else(|| faults.errors().filter(|fault| !matters(fault)).count());
     let faults = faults.only(matters);
@@ -44,33 +49,33 @@ pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemCont
 
 /// Whether a fault can affect how a command connects. `has_own_broker` means that `control.server` is set, so
 /// the command doesn't use Choria's login.
-fn concerns_login(fault: &Fault, has_own_broker: bool) -> bool {
+fn concerns_connection(fault: &Fault, has_own_broker: bool) -> bool {
     let Some(key) = &fault.key else { return true };
     match key.split(['.', '[']).next().unwrap_or_default() {
         "plugin" | "identity" | "choria_insecure" | "broker_provisioning_password" => !has_own_broker,
         // A key of the login inside another section may only be indented by mistake.
-        section => is_login_key(section) || key.split('.').any(|part| LOGIN_KEYS.contains(&part)),
+        section => is_connection_key(section) || key.split('.').any(|part| CONNECTION_KEYS.contains(&part)),
     }
 }
 
 /// Includes keys that are misspelled or have slipped out of `control`. Without them, a command could reach
 /// other instances than those that were meant.
-fn is_login_key(key: &str) -> bool {
+fn is_connection_key(key: &str) -> bool {
     if KEYS.iter().any(|known| known.path == key) {
-        return LOGIN_KEYS.contains(&key);
+        return CONNECTION_KEYS.contains(&key);
     }
-    misspells(key, LOGIN_KEYS).is_some()
+    misspells(key, CONNECTION_KEYS).is_some()
         || KEYS.iter().any(|known| known.path.strip_prefix("control.") == Some(key))
 }
 
 /// Reads the keys of the login from a file that is not valid YAML as a whole.
-fn read_login_part(file: &Path) -> Option<(Config, Faults)> {
+fn read_connection_part(file: &Path) -> Option<(Config, Faults)> {
     let text = read_text(file, SMALL_FILE).ok()?;
     if yaml::parse(&text).is_ok() {
         return None;
     }
 
-    let part = login_lines(&text)?;
+    let part = connection_lines(&text)?;
     let root = yaml::parse(&part).ok()?.root?;
     let mut faults = schema::faults(file, Path::new(""));
     faults.add_text(file, &part);
@@ -80,7 +85,7 @@ fn read_login_part(file: &Path) -> Option<(Config, Faults)> {
 /// Empties the lines of all other top-level keys, which keeps the line numbers for messages. `None` if one of
 /// those lines may belong to the login. That includes `subject_prefix`, the key of `control` that selects
 /// which instances a command reaches.
-fn login_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
+fn connection_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
     const END: &str = "strict: true\n";
     let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + END.len() + 1));
 
@@ -94,12 +99,12 @@ fn login_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
         if let Some(key) = words.first()
             && !line.starts_with([' ', '\t'])
         {
-            is_kept = is_login_key(key);
+            is_kept = is_connection_key(key);
         }
 
         if is_kept {
             part.push_str(line);
-        } else if words.iter().any(|word| LOGIN_KEYS.contains(word) || *word == "subject_prefix") {
+        } else if words.iter().any(|word| CONNECTION_KEYS.contains(word) || *word == "subject_prefix") {
             return None;
         }
         part.push('\n');

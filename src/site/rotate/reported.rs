@@ -24,7 +24,7 @@ const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
 
 /// Why a survey is incomplete, or a reprovision request has failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SurveyError {
+pub(super) enum InstancesError {
     #[error(transparent)]
     Connect(#[from] ConnectFault),
     #[error(transparent)]
@@ -44,40 +44,40 @@ pub(super) enum SurveyError {
 
 /// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct ReportedKeys {
     pub instances: Vec<KeysReport>,
     /// The instances that run but have not reported their keys, each with the reason.
     pub failed: Vec<(String, String)>,
     pub servers: Vec<HostKeys>,
     /// Why the list of servers may be incomplete. `None` if it is complete.
-    pub gap: Option<String>,
+    pub why_incomplete: Option<String>,
     /// All running servers were asked to answer for this survey.
-    pub is_fresh: bool,
+    pub is_after_scan: bool,
 }
 
-impl Survey {
-    /// Asks the instances. A failure is recorded in `gap`, and what was found until then is kept.
-    pub(super) fn take(access: &AccessArgs) -> Self {
+impl ReportedKeys {
+    /// Asks the instances. A failure is recorded in `why_incomplete`, and what was found until then is kept.
+    pub(super) fn collect(access: &AccessArgs) -> Self {
         Self::default().filled(access)
     }
 
-    /// Like [`Self::take`], after a new census.
-    pub(crate) fn take_fresh(access: &AccessArgs) -> Self {
-        Self { is_fresh: true, ..Self::default() }.filled(access)
+    /// Like [`Self::collect`], after a new census.
+    pub(crate) fn collect_after_scan(access: &AccessArgs) -> Self {
+        Self { is_after_scan: true, ..Self::default() }.filled(access)
     }
 
     fn filled(self, access: &AccessArgs) -> Self {
-        let mut survey = self;
+        let mut reported = self;
         let taken = with_instances(access, async |instances| {
-            survey.ask_instances(instances).await?;
-            survey.list_servers(instances).await
+            reported.ask_instances(instances).await?;
+            reported.list_servers(instances).await
         });
 
-        survey.gap = taken.err().map(|error| error.to_string());
-        survey
+        reported.why_incomplete = taken.err().map(|error| error.to_string());
+        reported
     }
 
-    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), SurveyError> {
+    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), InstancesError> {
         let replies = instances.ask("keys", RequestFields::new()).await?;
 
         for name in replies.silent {
@@ -96,7 +96,7 @@ impl Survey {
         Ok(())
     }
 
-    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), SurveyError> {
+    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), InstancesError> {
         let responsible = self.responsible()?;
         let name = responsible.instance.clone();
         // It knows all servers once it has the records of the other instances and has taken a census, a ping
@@ -104,7 +104,7 @@ impl Survey {
         let is_complete = responsible.knows_all_hosts;
 
         let mut fields = RequestFields::new();
-        fields.extend(self.is_fresh.then(|| ("fresh".to_owned(), true.into())));
+        fields.extend(self.is_after_scan.then(|| ("fresh".to_owned(), true.into())));
         loop {
             let extra = if fields.contains_key("fresh") { FLEET_SCAN_WITHIN } else { Duration::ZERO };
             let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra).await?;
@@ -116,12 +116,12 @@ impl Survey {
         if is_complete {
             return Ok(());
         }
-        Err(SurveyError::IncompleteList { instance: name })
+        Err(InstancesError::IncompleteList { instance: name })
     }
 
-    fn responsible(&self) -> Result<&KeysReport, SurveyError> {
+    fn responsible(&self) -> Result<&KeysReport, InstancesError> {
         let found = self.instances.iter().find(|report| report.is_responsible);
-        found.ok_or(SurveyError::NobodyResponsible)
+        found.ok_or(InstancesError::NobodyResponsible)
     }
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
@@ -132,7 +132,7 @@ impl Survey {
         names: &[String],
         why: &str,
         max_failures: Option<u32>,
-    ) -> Result<Duration, SurveyError> {
+    ) -> Result<Duration, InstancesError> {
         let instance = &self.responsible()?.instance;
         let mut fields = RequestFields::new();
         fields.insert("who".to_owned(), user(&system_context()).into());
@@ -147,7 +147,7 @@ impl Survey {
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
                 let Some(receipt) = report.reprovision else {
-                    return Err(SurveyError::NoLongerResponsible { instance: instance.clone() });
+                    return Err(InstancesError::NoLongerResponsible { instance: instance.clone() });
                 };
                 time = time.saturating_add(Duration::from_secs(receipt.plan.seconds));
             }

@@ -252,8 +252,8 @@ impl Config {
             cluster.mode = ClusterMode::Election;
         }
 
-        let has_control_login = self.control.enabled && self.control.has_login();
-        if cluster.connection == ClaimsConnection::Control && !has_control_login {
+        let has_control_connection = self.control.enabled && self.control.has_login();
+        if cluster.connection == ClaimsConnection::Control && !has_control_connection {
             let help = "set control.server or control.credentials, or set this key to `provisioning`";
             faults.error("cluster.connection", "no separate control connection is configured", help);
         }
