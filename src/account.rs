@@ -36,12 +36,12 @@ pub(crate) fn how_to_close(file: &Path) -> String {
     }
 }
 
-/// How to give the current user read access to `file`. `None` unless the permissions of the file or of a
-/// folder above it deny access.
+/// How to give the current user read access to `file`. `None` unless the permissions of the file or of a directory
+/// above it deny access.
 pub(crate) fn how_to_read(file: &Path) -> Option<String> {
     let denied = |path: &Path, wanted| access(path, wanted) == Err(rustix::io::Errno::ACCESS);
 
-    // Start at the root, because everything below a closed folder is denied too.
+    // Start at the root, because everything below a closed directory is denied too.
     let mut folders: Vec<&Path> = file.ancestors().skip(1).collect();
     folders.reverse();
     if let Some(folder) = folders.into_iter().find(|folder| denied(folder, Access::EXEC_OK)) {

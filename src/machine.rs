@@ -25,7 +25,7 @@ pub fn system_context() -> SystemContext<'static> {
     }
 }
 
-/// The folder of this program in one of the user's base directories, such as `XDG_CACHE_HOME`. `default` is
+/// The directory of this program in one of the user's base directories, such as `XDG_CACHE_HOME`. `default` is
 /// relative to the home directory. `None` without a home directory.
 pub(crate) fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
     let path_in = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -33,7 +33,6 @@ pub(crate) fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
     Some(base.join("quartermaster"))
 }
 
-/// Looks up the real names of this machine.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MachineNames;
 
@@ -107,12 +106,10 @@ fn facter(fact: &str) -> Option<String> {
     (output.status.success() && is_one_word).then_some(text)
 }
 
-/// A source of environment variables.
 pub trait Environment {
     fn get(&self, name: &str) -> Option<String>;
 }
 
-/// The environment variables of this process.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessEnvironment;
 

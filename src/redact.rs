@@ -12,7 +12,7 @@ const SECRET_KEYS: [&str; 4] = ["cht", "chpwd", "token", "key"];
 /// If the last part of a key contains one of these words, its value is a secret, unless it is a path.
 const SECRET_WORDS: [&str; 4] = ["passw", "secret", "token", "credential"];
 
-/// Endings of keys that may name a file or folder. The value alone can't tell: a password may begin with `/`.
+/// Endings of keys that may name a file or directory. The value alone can't tell: a password may begin with `/`.
 const PATH_ENDINGS: [&str; 5] = ["file", "path", "dir", "directory", "credentials"];
 
 /// Stands for the private key in the requests that a report shows.

@@ -179,7 +179,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         ));
         return Exit::Usage;
     };
-    // `init` may have made this configuration for another folder. The user didn't choose it, so say that.
+    // `init` may have made this configuration for another directory. The user didn't choose it, so say that.
     if args.config.is_none() {
         check::copy::note_destination(&file);
     }

@@ -77,8 +77,8 @@ impl Config {
         features.admission = true;
         self.roster.max_pending = admission.max_pending;
 
-        // A machine proves itself with evidence: its host key's signature over the key that the server has
-        // made for its certificate (`pki`) or its token (`ed25519`).
+        // Host key attestation signs the key that the server has made for its certificate (`pki`) or its token
+        // (`ed25519`).
         if !features.pki && !features.ed25519 {
             let what = "host key attestation requires each server to generate a key for its token or certificate, \
                 but neither feature is enabled";

@@ -1,9 +1,8 @@
 //! Checks what the definition of a single key can't: combinations of keys, and values that depend on the
 //! machine.
 //!
-//! This runs after both files are read. The methods report faults and fill in defaults, so their order
-//! matters: for example, `certificates` needs the state folder and turns on a feature. This file has nothing
-//! to do with the key `rules`, which `decisions.rs` checks.
+//! This runs after both files are read. The methods report faults and fill in defaults, so their order matters: for
+//! example, `certificates` needs the state directory and turns on a feature.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -50,7 +49,6 @@ impl Config {
             self.cert_deny_list = default_deny_list();
         }
 
-        // The order matters: for example, `certificates` needs the state folder and turns on a feature.
         self.complete_steps(faults);
         self.complete_rules(faults);
         self.complete_helper(faults);
@@ -208,8 +206,7 @@ impl Config {
         let Some(source) = &self.vault.jwt_verify_cert else { return };
         let is_key = hex::decode_to_slice(source.trim(), &mut [0; 32]).is_ok();
 
-        // A file in a folder that the user may not enter seems to be missing. Reading it reports the real
-        // cause.
+        // A file in a directory that the user may not enter seems to be missing. Reading it reports the real cause.
         let file = system.absolute(Path::new(source));
         if !is_key && !file.exists() && crate::account::how_to_read(&file).is_none() {
             let what =
@@ -362,7 +359,7 @@ impl Config {
     }
 
     fn complete_state_dir(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {
-        // systemd separates several state folders with colons.
+        // systemd separates several state directories with colons.
         let from_systemd = || {
             let folders = system.env.get("STATE_DIRECTORY")?;
             folders.split(':').next().filter(|path| !path.is_empty()).map(PathBuf::from)
@@ -417,7 +414,7 @@ impl ControlConfig {
         self.warn_of_clear_text(insecure, faults);
     }
 
-    /// Without TLS files or a `tls://` address, the login is sent in clear text if the broker doesn't require
+    /// Without TLS files or a `tls://` address, the credentials are sent in clear text if the broker doesn't require
     /// TLS.
     fn warn_of_clear_text(&self, insecure: bool, faults: &mut Faults) {
         let is_local = |server: &ServerAddress| {

@@ -1,8 +1,7 @@
-//! Loads a configuration for the commands that only need its login, so that a mistake elsewhere in the file
-//! doesn't keep an operator from pausing the instance.
+//! Loads a configuration for the commands that only need its connection settings, so that a mistake elsewhere in the
+//! file doesn't keep an operator from pausing the instance.
 //!
-//! The login comes from the section `control`, or else from choria.cfg, whose keys are `identity` and
-//! `plugin.*`.
+//! They come from the section `control`, or else from choria.cfg, whose keys are `identity` and `plugin.*`.
 
 use std::path::Path;
 
@@ -20,7 +19,7 @@ use crate::machine::SystemContext;
 const CONNECTION_KEYS: [&str; 4] =
     ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];
 
-/// Returns the configuration with the problems of its login, and the number of other errors.
+/// Returns the configuration with the problems of its connection settings, and the number of other errors.
 pub(crate) fn load_connection(
     file: &Path,
     choria: Option<&Path>,
@@ -47,13 +46,13 @@ pub(crate) fn load_connection(
     (Loaded { config, faults }, others)
 }
 
-/// Whether a fault can affect how a command connects. `has_own_broker` means that `control.server` is set, so
-/// the command doesn't use Choria's login.
+/// Whether a fault can affect how a command connects. `has_own_broker` means that `control.server` is set, so the
+/// command doesn't use choria.cfg.
 fn concerns_connection(fault: &Fault, has_own_broker: bool) -> bool {
     let Some(key) = &fault.key else { return true };
     match key.split(['.', '[']).next().unwrap_or_default() {
         "plugin" | "identity" | "choria_insecure" | "broker_provisioning_password" => !has_own_broker,
-        // A key of the login inside another section may only be indented by mistake.
+        // A connection key inside another section may only be indented by mistake.
         section => is_connection_key(section) || key.split('.').any(|part| CONNECTION_KEYS.contains(&part)),
     }
 }
@@ -68,7 +67,7 @@ fn is_connection_key(key: &str) -> bool {
         || KEYS.iter().any(|known| known.path.strip_prefix("control.") == Some(key))
 }
 
-/// Reads the keys of the login from a file that is not valid YAML as a whole.
+/// Reads the keys of the connection from a file that is not valid YAML as a whole.
 fn read_connection_part(file: &Path) -> Option<(Config, Faults)> {
     let text = read_text(file, SMALL_FILE).ok()?;
     if yaml::parse(&text).is_ok() {
@@ -82,9 +81,9 @@ fn read_connection_part(file: &Path) -> Option<(Config, Faults)> {
     Some((read_root(root, &mut faults)?, faults))
 }
 
-/// Empties the lines of all other top-level keys, which keeps the line numbers for messages. `None` if one of
-/// those lines may belong to the login. That includes `subject_prefix`, the key of `control` that selects
-/// which instances a command reaches.
+/// Empties the lines of all other top-level keys, which keeps the line numbers for messages. `None` if one of those
+/// lines may belong to the connection. That includes `subject_prefix`, the key of `control` that selects which
+/// instances a command reaches.
 fn connection_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
     const END: &str = "strict: true\n";
     let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + END.len() + 1));
@@ -110,7 +109,7 @@ fn connection_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
         part.push('\n');
     }
 
-    // In a damaged file, an unknown key may be a mangled part of the login, so make it an error.
+    // In a damaged file, an unknown key may be a mangled connection key, so make it an error.
     part.push_str(END);
     Some(part)
 }

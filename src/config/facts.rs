@@ -1,7 +1,7 @@
 //! The secrets with which the stored facts of servers are encrypted.
 //!
-//! Facts are kept for rehearsals. The instances of a cluster share them, and so need a secret that all of
-//! them have and servers don't.
+//! Facts are kept for preflight checks. The instances of a cluster share them, and so need a secret that all of them
+//! have and servers don't.
 
 use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_common::file::{SMALL_FILE, read_text};
@@ -21,8 +21,7 @@ impl Config {
         let folder = self.folder();
         self.facts_key_file = self.facts_key_file.take().map(|file| folder.join(file));
 
-        // Admission, which ties names to machines, has such a secret too. Without its `key_file`, that is
-        // just the broker's password.
+        // Admission has such a secret too. Without its `key_file`, that is just the broker's password.
         let of_admission = self.admission.as_ref().filter(|admission| admission.key_file.is_some());
         let secrets = [
             self.read_facts_key(faults),

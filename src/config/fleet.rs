@@ -21,7 +21,7 @@ const MIN_ROLLBACK_WITHIN: Duration = Duration::from_secs(10);
 const MAX_COLLECTIVES: usize = 16;
 
 section! {
-    /// A second NATS login, for the account that provisioned servers connect to.
+    /// The fleet connection, to the account that provisioned servers connect to.
     #[derive(Debug)]
     pub struct FleetConfig {
         /// File with the client token for the fleet connection, which needs the permissions `fleet_management` and
@@ -147,7 +147,7 @@ impl Config {
 }
 
 impl FleetConfig {
-    /// A network with tokens (an issuer network) needs a second token for this login.
+    /// A network with tokens (an issuer network) needs a second token for this connection.
     fn check_token_files(&self, security: &Security, faults: &mut Faults) {
         let uses_tokens = matches!(security, Security::Choria { .. });
         for (key, file) in [("fleet.token_file", &self.token_file), ("fleet.seed_file", &self.seed_file)] {

@@ -66,7 +66,7 @@ pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
         path.symlink_metadata().is_ok_and(|meta| meta.uid() == rustix::process::geteuid().as_raw())
     };
 
-    // Check both the file and its folder.
+    // Check both the file and its directory.
     file.ancestors().take(2).all(is_own).then_some(file)
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
         return Some(format!("the user `{user}` has no permission to read {PACKAGED_FILE}: use sudo"));
     }
 
-    // A file from `init` can only be another user's here. In a closed folder, `exists` can't see it.
+    // A file from `init` can only be another user's here. In a closed directory, `exists` can't see it.
     let local = system.absolute(Path::new(INITIALISED_FILE));
     let is_closed = local.parent().is_some_and(Path::is_dir) && how_to_read(&local).is_some();
     let is_foreign = is_closed || local.exists();

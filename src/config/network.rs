@@ -495,7 +495,7 @@ fn usable_name(text: &str) -> String {
 /// Parses `[scheme://]host:port` like the Choria Provisioner: not without a port, and with any scheme. Only
 /// `ws` and `wss` have an effect.
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
-    // The login is dropped before the path, because a password may contain `/`, `?` and `#`.
+    // The credentials are dropped before the path, because a password may contain `/`, `?` and `#`.
     let host_port = match text.split_once("://") {
         Some((_, rest)) => without_credentials(rest).split(['/', '?', '#']).next().unwrap_or_default(),
         None => without_credentials(text),

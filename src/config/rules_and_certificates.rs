@@ -1,7 +1,7 @@
 //! Checks the keys `rules` and `certificates`, and makes their paths absolute.
 //!
-//! With them, a site needs no helper program: rules decide what a server becomes, and Quartermaster gets
-//! its certificate signed by a local CA or by Vault.
+//! With them, no helper is needed: rules produce the configuration, and Quartermaster gets its certificate signed by
+//! a local CA or by Vault.
 
 use std::path::{Path, PathBuf};
 
@@ -11,11 +11,11 @@ use quartermaster_proto::choria::Identity;
 
 use crate::config::settings::Config;
 
-/// The file in the state folder that lists the issued certificates.
+/// The file in the state directory that lists the issued certificates.
 const RECORD: &str = "issued-certificates.jsonl";
 
 impl Config {
-    /// The folder of the YAML file, at which its relative paths begin.
+    /// The directory of the YAML file, at which its relative paths begin.
     pub(super) fn folder(&self) -> PathBuf {
         self.yaml_file.parent().unwrap_or_else(|| Path::new("/")).to_owned()
     }
@@ -38,7 +38,7 @@ impl Config {
 
         check_certified_names(&certificates.names, faults);
 
-        // Each kind of signer has its own required keys and files.
+        // Each kind of CA has its own required keys and files.
         let (required, paths): (&[&str], Vec<&mut PathBuf>) =
             match (&mut certificates.ca, &mut certificates.vault) {
                 (Some(LocalCa { certificate, key }), None) => {

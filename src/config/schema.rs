@@ -1,5 +1,5 @@
-//! Tells [`Faults`], the collector of configuration errors, which keys the YAML file and choria.cfg may
-//! contain, and which of them are secret, so that messages can quote the files without showing a secret.
+//! Tells [`Faults`] which keys the YAML file and choria.cfg may contain, and which of them are secret, so that
+//! messages can quote the files without showing a secret.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -10,7 +10,6 @@ use secrecy::SecretString;
 use super::choria_cfg::{CfgKind, SETTINGS};
 use super::keys::KEYS;
 
-/// The keys of both files whose values are secrets.
 pub(crate) static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let yaml = KEYS.iter().filter(|key| key.kind == SecretString::KIND).map(|key| key.path.as_str());
     let choria = SETTINGS.iter().filter(|(_, kind, ..)| *kind == CfgKind::Secret).map(|(name, ..)| *name);
@@ -47,7 +46,6 @@ pub(super) const INHERITED_KEYS: &[&str] = &[
     "workers",
 ];
 
-/// An empty list of problems with these two files.
 pub(super) fn faults(yaml: &Path, choria: &Path) -> Faults {
     let schema = ConfigSchema {
         keys: &KEYS,

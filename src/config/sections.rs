@@ -63,7 +63,7 @@ choices! {
 }
 
 section! {
-    /// The control service over NATS, and the login of commands that use it. Without a login, the provisioning connection is used.
+    /// The control service over NATS, and how commands connect to it. By default, it shares the provisioning connection.
     #[derive(Debug)]
     pub struct ControlConfig {
         /// Accept control commands over NATS.
@@ -125,8 +125,8 @@ impl Brokers {
     }
 }
 
-/// The error for a list of addresses that has a login. A password may contain commas, so the error for a
-/// single item could quote a part of it. This one only shows the host after the last `@`.
+/// The error for a list of addresses that has credentials. A password may contain commas, so the error for a single
+/// item could quote a part of it. This one only shows the host after the last `@`.
 fn credentials_error(list: &str) -> Option<ServerAddressError> {
     let (_, rest) = list.rsplit_once('@')?;
     let host = rest.split(',').next()?;

@@ -1,5 +1,4 @@
-//! Settings that no enabled feature uses. A mistake in one of them is a warning, unless the site has chosen
-//! `strict`.
+//! Settings that no enabled feature uses. A mistake in one of them is a warning, unless `strict` is set.
 //!
 //! A provider is used if a step calls it, or if it is the helper. Faulty settings that could be used after
 //! all are removed: the undo of a step from before a restart would still run its provider, and renewal would

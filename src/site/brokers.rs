@@ -58,7 +58,7 @@ impl Site {
         self.keep_servers_connected()?;
         self.name_members();
         if self.resets_storage() {
-            // The count is part of the name of JetStream's folder, so the brokers get a new one.
+            // The count is part of the name of JetStream's directory, so the brokers get a new one.
             self.history.storage_resets += 1;
         }
 
@@ -121,7 +121,7 @@ impl Site {
         self.history.members = members;
     }
 
-    /// Takes the keys and the edits of each broker along to its new folder.
+    /// Takes the keys and the edits of each broker along to its new directory.
     fn move_broker_files(&mut self) -> Result<(), SiteError> {
         let mut moves = Vec::new();
         for broker in self.description.own_brokers() {
@@ -133,7 +133,7 @@ impl Site {
             }
         }
 
-        // In two steps, because one broker may get the folder of another.
+        // In two steps, because one broker may get the directory of another.
         let parked = |name: &str| format!(".site/{name}");
         for (from, to) in &moves {
             self.move_file(from, &parked(to))?;

@@ -1,8 +1,8 @@
 //! Keeps the site's admins and readers in the action policies of rules.yaml, however that file is laid out.
 //!
-//! An action policy tells a Choria server who may call what. Its lines have fields separated by tabs: `allow`
-//! or `deny`, callers such as `choria=ann`, actions, facts and classes. They are edited as text, so the rest
-//! of the file stays as the operator wrote it.
+//! An action policy tells a Choria server who may run which action. Its lines have fields separated by tabs: `allow`
+//! or `deny`, callers such as `choria=ann`, actions, facts and classes. They are edited as text, so the rest of the
+//! file stays as the operator wrote it.
 //!
 //! Admins may call everything, and readers only the actions in `READING`. Servers get these policies when
 //! they are provisioned.
@@ -15,7 +15,7 @@ use super::Description;
 const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
 /// Stands for all admins in the rules, so a line with it needs no edit when they change.
 pub(super) const ALL_ADMINS: &str = "${fleet.admins}";
-/// Stands in a line that has lost all its callers and can't be removed. No login has this name.
+/// Stands in a line that has lost all its callers and can't be removed. No client has this name.
 const NOBODY: &str = "choria=nobody";
 /// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
 ///

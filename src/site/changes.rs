@@ -1,23 +1,22 @@
 //! Numbers the versions of `provisioner/`, so that `site install` knows what has happened since the installed
 //! one.
 //!
-//! The log is a hidden file that is copied with the folder. With it, `site install` refuses files that are
-//! older than the installed ones, and repeats the renames of operators in rules that were edited there.
+//! The log is a hidden file that is copied with the directory. With it, `site install` refuses files that are older
+//! than the installed ones, and repeats the renames of operators in rules that were edited there.
 //!
-//! `count` rises with each commit that changes the folder, and the log is written in the same commit.
-//! `renames` is only appended to, because `site install` takes the entries beyond the installed log's length
-//! for the new ones.
+//! `count` rises with each commit that changes the directory, and the log is written in the same commit. `renames` is
+//! only appended to, because `site install` takes the entries beyond the installed log's length for the new ones.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Files, SiteError, state};
 
-/// The name of the log in `provisioner/`, and in the folder where that is installed.
+/// The name of the log in `provisioner/`, and in the directory where that is installed.
 pub(super) const CHANGES: &str = ".changes.json";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ChangeLog {
-    /// How often the folder has changed.
+    /// How often the directory has changed.
     pub count: u64,
     /// The old and the new name of each operator that was ever renamed, in order.
     pub renames: Vec<(String, String)>,

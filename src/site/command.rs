@@ -126,7 +126,7 @@ fn change(
     site.is_forced = args.force;
 
     edit(&mut site).map_err(SiteError::Usage)?;
-    // The commit may replace the login with which the instances are asked.
+    // The commit may replace the credentials with which the instances are asked.
     site.note_invitations(invitations)?;
     Ok(site.commit()?.to_string())
 }

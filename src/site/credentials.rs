@@ -1,8 +1,7 @@
 //! Makes the keys, tokens and certificates that a site lacks.
 //!
-//! Unlike configurations, logins are not generated each time: a missing one has usually been moved to where
-//! it is used. This file also signs provisioning.jwt, the token in the image of servers. All files are only
-//! staged.
+//! Unlike configurations, credentials are not generated each time: a missing one has usually been moved to where it
+//! is used. This file also signs provisioning.jwt, the token in the image of servers. All files are only staged.
 //!
 //! In a network with tokens, signing needs the issuer. It is in `offline/`, which is usually kept elsewhere.
 
@@ -43,9 +42,9 @@ pub(crate) struct Credential {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CredentialKind {
     Broker,
-    /// The login with which instances reach servers in provisioning mode.
+    /// For reaching servers in provisioning mode.
     Provisioner,
-    /// The login with which instances reach running servers, in a network with tokens.
+    /// For the fleet connection, in a network with tokens.
     Fleet,
     /// The key that signs the tokens or certificates of servers.
     Signer,
@@ -54,7 +53,7 @@ pub(crate) enum CredentialKind {
 }
 
 impl Description {
-    /// All logins that a site with this description has.
+    /// All credentials that a site with this description has.
     pub(super) fn credentials(&self) -> Vec<Credential> {
         let mut credentials = Vec::new();
         let mut add = |stem: &str, name: &str, kind| {
@@ -92,7 +91,7 @@ impl Site {
         self.description.credentials()
     }
 
-    /// Makes the logins that are new in the description, were removed by this change, or were asked for.
+    /// Makes the credentials that are new in the description, were removed by this change, or were asked for.
     pub(super) fn update_credentials(&mut self) -> Result<(), SiteError> {
         let known = self.applied.credentials();
         let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
@@ -166,7 +165,7 @@ impl Site {
         let (authority, own_key) = self.authority()?;
         let (chain, key) = if authority.may_delegate() {
             let key = KeyPair::generate()?;
-            // `--renew` can't reach into Vault, so a signer there is valid for as long as a root.
+            // `--renew` can't reach into Vault, so an intermediate CA there is valid for as long as a root.
             let validity = if uses_vault { ROOT_VALIDITY } else { self.description.validity };
             let terms = certificate_terms(validity)?;
             (authority.delegate(SIGNER_NAME, &key, terms)?, Zeroizing::new(key.serialize_pem()))
@@ -268,9 +267,9 @@ impl Site {
         Ok(key)
     }
 
-    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is
-    /// here. Admins and readers send commands such as `status` on these subjects, and instances answer with
-    /// the login `fleet`. Certificates list no subjects, so they need nothing.
+    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is here.
+    /// Admins and readers send commands such as `status` on these subjects, and instances answer over the fleet
+    /// connection. Certificates list no subjects, so they need nothing.
     fn allow_commands(&mut self) -> Result<(), SiteError> {
         if !self.description.uses_tokens() {
             self.history.serves_operators = true;

@@ -21,12 +21,12 @@ use super::merge::yaml::flow;
 use super::overrides::Override;
 
 pub(crate) const DESCRIPTION: &str = "site.yaml";
-/// As `broker_folder`: the brokers run from the site's own folder.
+/// As `broker_folder`: the brokers run from the site's own directory.
 pub(super) const HERE: &str = "here";
 pub(super) const FIRST_ADMIN: &str = "admin";
-/// The keys that the file must have. If a forgotten list got its default, operators would lose their logins.
+/// The keys that the file must have. If a forgotten list got its default, operators would lose their credentials.
 const REQUIRED: [&str; 4] = ["names", "brokers", "admins", "readers"];
-/// Names that no operator may have: those of the provisioner's own logins, and the one that stands for no
+/// Names that no operator may have: those of the provisioner's own client identities, and the one that stands for no
 /// caller in a server's access policy.
 const RESERVED: [&str; 4] = ["quartermaster", "provisioner", "provisioner_signer", "nobody"];
 const MAX_OPERATOR_NAME: usize = 48;
@@ -48,7 +48,7 @@ pub(crate) struct Description {
     pub admission: bool,
     /// provisioning.jwt lets the provisioner replace Choria's program on a server.
     pub upgrades: bool,
-    /// How long the logins of provisioner, brokers and operators are valid.
+    /// How long the credentials of provisioner, brokers and operators are valid.
     pub validity: Duration,
     pub brokers: Vec<ServerAddress>,
     /// The present address of each renamed broker, by its former one, which servers may still use.
@@ -82,7 +82,6 @@ pub(crate) struct DescriptionError {
     pub why: String,
 }
 
-/// Why a text is not a site.yaml.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum DocumentError {
     #[error("line {}: {source}", source.place.line)]
@@ -102,7 +101,6 @@ pub(super) enum DocumentError {
     MissingKey(&'static str),
 }
 
-/// Why a text is not a valid address, name or validity.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     /// Doesn't quote the address, which may contain a password.
@@ -459,7 +457,7 @@ pub(super) fn written(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
-/// Parses the address of a broker, which must not contain a login.
+/// Parses the address of a broker, which must not contain credentials.
 pub(super) fn address(text: &str) -> Result<ServerAddress, ValueError> {
     if text.contains('@') {
         return Err(ValueError::NotHostAndPort);

@@ -58,7 +58,7 @@ struct PendingChange {
     report: String,
 }
 
-/// A site's folder with the staged changes on top. Names are relative to it, with slashes.
+/// A site directory with the staged changes on top. Names are relative to it, with slashes.
 pub(crate) struct Files {
     dir: PathBuf,
     /// `None` removes a file.
@@ -74,15 +74,15 @@ impl Files {
         Self { dir: dir.to_owned(), staged: BTreeMap::new(), is_new: true, _lock: None }
     }
 
-    /// Opens an existing folder for reading, without locking it.
+    /// Opens an existing directory for reading, without locking it.
     pub(super) fn view(dir: &Path) -> Self {
         Self { is_new: false, ..Self::new(dir) }
     }
 
-    /// Keeps other commands out of the folder, and finishes a change that was interrupted.
+    /// Keeps other commands out of the directory, and finishes a change that was interrupted.
     pub(super) fn lock(dir: &Path, is_dry_run: bool) -> Result<Self, SiteError> {
         let lock = File::open(dir).map_err(unreadable(dir))?;
-        // Some network file systems can't lock a folder, which is no reason to refuse it.
+        // Some network file systems can't lock a directory, which is no reason to refuse it.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
             return Err(unusable(
                 dir,
@@ -118,7 +118,6 @@ impl Files {
         }
     }
 
-    /// Whether the removal of this file is staged.
     pub(super) fn is_removed(&self, name: &str) -> bool {
         self.staged.get(name).is_some_and(Option::is_none)
     }
@@ -150,7 +149,7 @@ impl Files {
         }
     }
 
-    /// The names of the folders in a folder on disk, sorted.
+    /// The names of the directories in a directory on disk, sorted.
     pub(super) fn folders(&self, name: &str) -> Vec<String> {
         let Ok(entries) = fs::read_dir(self.path(name)) else { return Vec::new() };
 
@@ -254,7 +253,7 @@ impl Files {
     fn write(&self, name: &str, text: &str, mode: u32) -> Result<(), SiteError> {
         let path = self.path(name);
         let write = || {
-            // A new file belongs to the owner of its folder, also under sudo.
+            // A new file belongs to the owner of its directory, also under sudo.
             let nearest = path.ancestors().find(|path| path.exists()).unwrap_or(&self.dir).metadata()?;
             let mode = if path.exists() { nearest.mode() & 0o777 } else { mode };
             replace(
@@ -270,7 +269,7 @@ impl Files {
         let path = self.path(name);
         durable::remove(&path).map_err(unwritable(&path))?;
 
-        // This only removes empty folders.
+        // This only removes empty directories.
         for folder in path.ancestors().skip(1).take_while(|folder| *folder != self.dir) {
             drop(fs::remove_dir(folder));
         }

@@ -5,8 +5,8 @@
 //! three-way merge between the installed file and the site's new one. The command needs only `provisioner/`,
 //! so it also runs on machines without the site, and each step can be repeated.
 //!
-//! Conflicts and invalid files are found before anything is installed. The daemon's state folder is moved first, so that
-//! the service never starts with the new files and without its journal. The new bases are recorded after the
+//! Conflicts and invalid files are found before anything is installed. The daemon's state directory is moved first,
+//! so that the service never starts with the new files and without its journal. The new bases are recorded after the
 //! files.
 
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ pub(super) struct InstallArgs {
     state: Option<PathBuf>,
 }
 
-/// The folder in which a configuration of Choria expects its key.
+/// The directory in which a configuration of Choria expects its key.
 pub(super) fn key_directory(text: &str) -> Option<&Path> {
     key_path(text)?.parent().filter(|folder| folder.is_absolute())
 }
@@ -68,7 +68,7 @@ fn key_path(text: &str) -> Option<&Path> {
     keys.into_iter().find_map(|key| settings::value(text, key)).map(Path::new)
 }
 
-/// The folder that the provisioner's files in `folder` are made for, if that is another one.
+/// The directory that the provisioner's files in `folder` are made for, if that is another one.
 pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
     let choria_cfg = read_lossy(&folder.join("choria.cfg")).ok()?;
     let home = key_directory(&choria_cfg)?;
@@ -77,7 +77,7 @@ pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
     if is_used_in_place { None } else { Some(home.to_owned()) }
 }
 
-/// The provisioner.yaml of a site if its key is usable on this machine, otherwise the login of an admin.
+/// The provisioner.yaml of a site if its key is usable on this machine, otherwise the configuration of an admin.
 pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
     let choria_cfg = read_lossy(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
     if key_path(&choria_cfg).is_none_or(|key| File::open(key).is_ok()) {
@@ -312,7 +312,7 @@ impl Installation {
 }
 
 /// New files are for those who may read the installed token, or else for the service's group, or else for the
-/// folder's owner.
+/// directory's owner.
 fn usual_access(target: &Path, group: Option<u32>) -> FileAccess {
     if let Some(access) = access_of(&target.join("admin.token")) {
         return access;
@@ -327,7 +327,7 @@ fn usual_access(target: &Path, group: Option<u32>) -> FileAccess {
     }
 }
 
-/// The permissions and owners of an existing file or folder.
+/// The permissions and owners of an existing file or directory.
 fn access_of(path: &Path) -> Option<FileAccess> {
     let meta = path.metadata().ok()?;
     Some(FileAccess { mode: meta.mode() & 0o777, user: Some(meta.uid()), group: Some(meta.gid()) })
@@ -422,7 +422,7 @@ impl InstalledFile<'_> {
     }
 }
 
-/// A description with just the operators that the provisioner's files in this folder know, and the kind of
+/// A description with just the operators that the provisioner's files in this directory know, and the kind of
 /// network. That is all that `callers::update` needs.
 fn operators(folder: &Path) -> Description {
     // Only a network with certificates has this file.
@@ -439,7 +439,8 @@ fn operators(folder: &Path) -> Description {
     description
 }
 
-/// Whether this is a file that the site makes and nobody edits: a key, a login or the list of operators.
+/// Whether this is a file that the site makes and nobody edits: a key, a token, a certificate or the list of
+/// operators.
 fn is_credential(name: &str) -> bool {
     let Some((stem, ending)) = name.rsplit_once('.') else { return false };
     let is_key_or_token =
@@ -465,11 +466,11 @@ fn version(name: &str, bytes: &[u8]) -> SecretText {
     }
 }
 
-/// The move of an instance's journal and other state, from the site's folder to where it is used from now on.
+/// The move of an instance's journal and other state, from the site directory to where it is used from now on.
 struct StateMove {
     from: PathBuf,
     to: PathBuf,
-    /// They keep instances from using either folder meanwhile.
+    /// They keep instances from using either directory meanwhile.
     _locks: Vec<File>,
 }
 
@@ -533,7 +534,7 @@ fn content(path: &Path) -> Result<Option<Bytes>, SiteError> {
     read_bytes(path, metadata.len()).map(Some).map_err(unreadable(path))
 }
 
-/// The files below a folder. `is_skipped` only sees the names at the top.
+/// The files below a directory. `is_skipped` only sees the names at the top.
 fn list(folder: &Path, is_skipped: &dyn Fn(&str) -> bool) -> Result<Vec<String>, SiteError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).map_err(unreadable(folder))? {

@@ -1,10 +1,9 @@
 //! Where the files of a site are written, and where they are used.
 //!
-//! Files are written below the site's folder, and often copied to another machine. Their *home* is the
-//! absolute path at which they are used, and so the one that the generated configurations contain.
+//! Files are written below the site directory, and often copied to another machine. Their *home* is the absolute path
+//! at which they are used, and so the one that the generated configurations contain.
 //!
-//! If the site has joined an existing network, the brokers are not its own, and share one folder of
-//! additions.
+//! If the site has joined an existing network, the brokers are not its own, and share one directory of additions.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,12 +24,12 @@ pub(super) const BROKER_DATA: &str = "/var/lib/choria/broker";
 pub(super) struct SiteOperator {
     pub name: String,
     pub role: OperatorRole,
-    /// The folder with the operator's login, relative to the site.
+    /// The directory with the operator's credentials, relative to the site.
     pub folder: String,
 }
 
 impl SiteOperator {
-    /// The files of the login, without their endings.
+    /// The files of the credentials, without their endings.
     pub(super) fn stem(&self) -> String {
         format!("{}/{}", self.folder, self.file_stem())
     }
@@ -43,7 +42,7 @@ impl SiteOperator {
     }
 }
 
-/// `dir` is always the site's folder.
+/// `dir` is always the site directory.
 impl Description {
     /// Whether the provisioner runs as the packaged service or from the Helm chart, which have fixed paths.
     pub(super) const fn is_packaged(&self) -> bool {
@@ -82,15 +81,15 @@ impl Description {
     /// Where the files of this broker are used.
     pub(crate) fn broker_home(&self, dir: &Path, broker: &ServerAddress) -> String {
         match self.broker_folder.as_deref() {
-            // Only a single broker beside a provisioner that is started by hand runs from the site's folder.
+            // Only a single broker beside a provisioner that is started by hand runs from the site directory.
             None if self.is_packaged() || self.joined || self.brokers.len() > 1 => BROKER_FOLDER.to_owned(),
             None | Some(HERE) => dir.join(self.folder_of(broker)).display().to_string(),
             Some(folder) => folder.to_owned(),
         }
     }
 
-    /// Where JetStream keeps its data. Each of the `resets` to empty storage takes a new, numbered folder, so
-    /// the old data stays on disk.
+    /// Where JetStream keeps its data. Each of the `resets` to empty storage takes a new, numbered directory, so the
+    /// old data stays on disk.
     pub(super) fn broker_store(&self, dir: &Path, broker: &ServerAddress, resets: u32) -> String {
         let home = self.broker_home(dir, broker);
         let folder = match &self.broker_data {
@@ -102,7 +101,7 @@ impl Description {
         if resets == 0 { folder } else { format!("{folder}-{}", resets.saturating_add(1)) }
     }
 
-    /// Whether two brokers on one host would use the same folder for their data.
+    /// Whether two brokers on one host would use the same directory for their data.
     pub(super) fn has_colliding_brokers(&self, dir: &Path) -> bool {
         let brokers = self.own_brokers();
         let stores: BTreeSet<_> =
@@ -143,7 +142,7 @@ impl Description {
         admins.chain(self.readers.iter().map(|name| operator(name, OperatorRole::Reader))).collect()
     }
 
-    /// The name in a client's login. Servers only accept certificates of callers with this ending.
+    /// The name in a client's certificate or token. Servers only accept certificates of callers with this ending.
     pub(super) fn caller(&self, name: &str) -> String {
         if self.uses_tokens() { name.to_owned() } else { format!("{name}.mcollective") }
     }

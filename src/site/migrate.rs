@@ -1,4 +1,4 @@
-//! Adopts a folder that an earlier release of `init` wrote, before sites had a description (site.yaml).
+//! Adopts a directory that an earlier release of `init` wrote, before sites had a description (site.yaml).
 //!
 //! The description and the shared secrets are worked out from the configuration files, so that description
 //! counts as the one that was applied last. Then the texts that `init` must have written are reconstructed,
@@ -115,7 +115,7 @@ fn check_folder(site: &Site) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Works out the description from the values of provisioner.yaml and the text of choria.cfg (`choria_cfg`).
+/// Works out the description from the values of provisioner.yaml and the text of choria.cfg.
 fn describe(files: &Files, configuration: &Value, choria_cfg: &str) -> Result<Description, SiteError> {
     let root = files.get("provisioner/ca.pem")?.and_then(|pem| CertificateFacts::first(&pem)?.common_name);
     // `broker/` may have been moved to its machine, but the name of the root still shows who made the CA.
@@ -200,7 +200,7 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
     Ok(shared)
 }
 
-/// The folder in which `init` ran, as the paths of the logins tell. It differs if the site has been moved.
+/// The directory in which `init` ran, as the paths of the credentials tell. It differs if the site has been moved.
 fn original_folder(site: &Site, choria_cfg: &str) -> Result<PathBuf, SiteError> {
     let client = site.files.get("client/client.conf")?.unwrap_or_default();
 
@@ -213,7 +213,7 @@ fn original_folder(site: &Site, choria_cfg: &str) -> Result<PathBuf, SiteError> 
         }
     }
 
-    // If either login points to the present folder, the site counts as not moved.
+    // If either configuration points to the present directory, the site counts as not moved.
     match candidates.first() {
         Some(first) if !candidates.contains(&site.dir.as_path()) => Ok(first.to_path_buf()),
         _ => Ok(site.dir.clone()),
@@ -240,7 +240,7 @@ fn adopt_brokers(site: &mut Site, origin: &Path) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Takes the folders, the system password and the broker's name in its cluster from its configuration.
+/// Takes the directories, the system password and the broker's name in its cluster from its configuration.
 fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Result<(), SiteError> {
     let Site { description, files, history, shared, .. } = site;
 
@@ -255,7 +255,7 @@ fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Resul
     let text = files.get(&name)?.unwrap_or_default();
     let network = |key: &str| settings::value(&text, &format!("plugin.choria.network.{key}"));
 
-    // The description only names folders that differ from the default, which applies while the key is unset.
+    // The description only names directories that differ from the default, which applies while the key is unset.
     description.broker_folder = None;
     let default_home = description.broker_home(origin, broker);
     let home = key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
@@ -306,7 +306,7 @@ fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
 
 /// Records what the earlier `init` wrote for this description. Whatever differs from that is an edit.
 fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteError> {
-    // The files contain the path of the folder in which they were written.
+    // The files contain the path of the directory in which they were written.
     let dir = std::mem::replace(&mut site.dir, origin);
     let generated = texts::generate(site);
     site.dir = dir;

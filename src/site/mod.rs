@@ -62,7 +62,6 @@ use crate::config::INITIALISED_FILE;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SiteError {
-    /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
     /// The change would do harm, or needs a decision.
@@ -197,9 +196,9 @@ fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<Str
     })
 }
 
-/// A site in memory: what its folder has, and the change that a command is making.
+/// A site in memory: what its directory has, and the change that a command is making.
 pub(crate) struct Site {
-    /// The absolute path of the folder.
+    /// The absolute path of the directory.
     pub dir: PathBuf,
     /// The description that the files will follow after the commit.
     pub description: Description,
@@ -225,7 +224,6 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// A site without files.
     pub(crate) fn new(args: &FolderArgs, description: Description) -> Result<Self, SiteError> {
         let dir = args.absolute_dir()?;
         Ok(Self {
@@ -245,8 +243,8 @@ impl Site {
         })
     }
 
-    /// Locks the folder and reads it. If an earlier release wrote it without a description, one is worked out
-    /// from its files (`adopt`), and written with the next commit.
+    /// Locks the directory and reads it. If an earlier release wrote it without a description, one is worked out from
+    /// its files (`adopt`), and written with the next commit.
     pub(crate) fn open(args: &FolderArgs) -> Result<Self, SiteError> {
         let mut site = Self::new(args, Description::default())?;
         // If permissions keep this user out, say how to get access before anything else fails.
@@ -300,7 +298,7 @@ impl Site {
 
     /// Whether this file is missing and was asked for.
     fn is_wanted(&self, name: &str) -> bool {
-        // The signer signs the credentials of all servers, so naming its folder is not enough to replace it.
+        // This key signs the credentials of all servers, so naming its directory is not enough to replace it.
         let is_signer = name.starts_with("provisioner/signer.");
         let covers = |path: &PathBuf| {
             Path::new(name).starts_with(path) && !(is_signer && path == Path::new("provisioner"))

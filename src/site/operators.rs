@@ -1,7 +1,7 @@
 //! Follows a change of a site's operators, its admins and readers.
 //!
-//! Each has a Choria login, a *control key* that encrypts commands to the instances, and lines in the action
-//! policies of servers. A login can't be revoked, so a removal takes effect through the other two.
+//! Each has Choria credentials, a *control key* that encrypts commands to the instances, and lines in the action
+//! policies of servers. Credentials can't be revoked, so a removal takes effect through the other two.
 //!
 //! Files are only staged. Servers get the policies in rules.yaml when they are provisioned.
 
@@ -13,7 +13,7 @@ use super::{Site, SiteError, callers, keys};
 
 pub(super) const RULES: &str = "provisioner/rules.yaml";
 
-/// Asks the instances, with the login in this configuration, and describes the valid invitations of these
+/// Asks the instances, with the credentials in this configuration, and describes the valid invitations of these
 /// admins.
 pub(crate) type DescribeInvitations = fn(&[String], PathBuf) -> String;
 
@@ -80,7 +80,7 @@ impl Site {
             )));
         }
 
-        // The control key lies beside the login, so it is replaced when that has been lost. The user says so
+        // The control key lies beside the credentials, so it is replaced when those have been lost. The user says so
         // with `site apply --missing`, which `is_wanted` reflects.
         let ending = if self.description.uses_tokens() { "seed" } else { "key" };
         let is_lost = self.is_wanted(&format!("{}.{ending}", operator.stem()));

@@ -63,7 +63,7 @@ impl Site {
             && let Some(brokers) = settings::value(&edited, BROKERS)
             && Some(brokers) != settings::value(generated, BROKERS)
         {
-            // A login may contain commas, so all that precedes it is left out.
+            // Credentials may contain commas, so all that precedes them is left out.
             let addresses = brokers.rsplit('@').next().unwrap_or_default().split(',');
             found.push(Override {
                 key: "brokers",

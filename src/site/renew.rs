@@ -1,9 +1,9 @@
-//! `init --renew`: new tokens and certificates for the keys in a site's folder.
+//! `init --renew`: new tokens and certificates for the keys in a site directory.
 //!
-//! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs
-//! no description (site.yaml), and also works on a part of the folder.
+//! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs no
+//! description (site.yaml), and also works on a part of the directory.
 //!
-//! The folder is locked meanwhile, and all renewed logins are written in one commit. So if one of them is
+//! The directory is locked meanwhile, and all renewed credentials are written in one commit. So if one of them is
 //! refused, none is replaced.
 
 use std::path::Path;
@@ -30,7 +30,7 @@ use super::verify::require_accepted;
 use super::{CredentialKind, Description, Files, FolderArgs, Site, SiteError};
 use crate::account::how_to_read;
 
-/// Renews all logins in the folder, and returns the text for the user.
+/// Renews all credentials in the directory, and returns the text for the user.
 pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {
     let dir = args.absolute_dir()?;
     // `how_to_read` only returns advice if permissions keep this user from reading the file.
@@ -74,8 +74,8 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         }
 
         let (authority, _) = args.load_authority(&files)?;
-        // The signer is the intermediate CA for servers. While the root is being replaced, the signer moves
-        // to the other root before `authority` does.
+        // While the root is being replaced, the intermediate CA for servers moves to the other root before
+        // `authority` does.
         if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
             skipped.push(format!(
                 "{name}: a CA rotation is in progress, and the other root CA has signed this \
@@ -131,7 +131,7 @@ fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> 
     join(report)
 }
 
-/// Guesses from the files of a folder without a description which logins it should have.
+/// Guesses from the files of a directory without a description which credentials it should have.
 fn guess(files: &Files) -> Result<Description, SiteError> {
     let uses_vault = files.has("vault/setup.sh") || files.has("provisioner/vault.token");
     let mut description = Description {
@@ -150,12 +150,12 @@ fn guess(files: &Files) -> Result<Description, SiteError> {
         .unwrap_or_default();
 
     let brokers = settings::value(&choria_cfg, "plugin.choria.middleware_hosts").unwrap_or_default();
-    // Without a valid list, only the brokers in the folder are known.
+    // Without a valid list, only the brokers in the directory are known.
     drop(description.set("brokers", brokers));
     Ok(description)
 }
 
-/// The tokens and certificates that the description names, and those of any other broker in the folder.
+/// The tokens and certificates that the description names, and those of any other broker in the directory.
 fn credential_files(description: &Description, files: &Files) -> Vec<String> {
     let mut names = Vec::new();
     for credential in description.credentials() {
@@ -177,7 +177,7 @@ fn credential_files(description: &Description, files: &Files) -> Vec<String> {
     names
 }
 
-/// When each login expires.
+/// When each credential expires.
 pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
         vec!["Credentials expire at these times; renew them with `quartermaster init --renew`:".to_owned()];

@@ -1,8 +1,8 @@
 //! Tells the operator which files differ, where they go, and what to restart in which order.
 //!
-//! A change of a site only writes to its folder; the operator has to bring it to the running network. The
-//! steps for that follow from the staged files and from the descriptions before and after the change. The
-//! commands in them are only printed, never run.
+//! A change of a site only writes to its directory; the operator has to bring it to the running network. The steps
+//! for that follow from the staged files and from the descriptions before and after the change. The commands in them
+//! are only printed, never run.
 //!
 //! Nothing has to be copied for a broker or an instance whose home is within the site. If the site has joined
 //! an existing network, others manage its brokers. An instance that ran alone has to share its records in
@@ -163,7 +163,7 @@ impl Steps<'_> {
         self.list.push(OperatorStep { sentence: sentence.into(), commands: chained(commands) });
     }
 
-    /// The changed files directly in a folder.
+    /// The changed files directly in a directory.
     fn changed_in(&self, folder: &str) -> Vec<&str> {
         let split = self.changed.iter().filter_map(|name| name.rsplit_once('/'));
         split.filter(|(parent, _)| *parent == folder).map(|(_, file)| file).collect()
@@ -292,7 +292,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The move of an instance's state, if its machine or its folder changes.
+    /// The move of an instance's state, if its machine or its directory changes.
     fn state_move(&mut self) {
         let Site { applied: before, description: after, dir, .. } = self.site;
         let old_state = before.state_dir(dir);

@@ -1,6 +1,6 @@
 //! What a site keeps besides its description: the shared secrets, and what earlier changes have left behind.
 //!
-//! It is stored as JSON in the site's hidden folder. [`encode`] and [`load`] wrap it with the version of the
+//! It is stored as JSON in the site's hidden directory. [`encode`] and [`load`] wrap it with the version of the
 //! format, and are also used for other records of a site.
 //!
 //! The state is staged with the files that it describes, so both change in one commit. A record with a newer
@@ -26,7 +26,7 @@ const FORMAT: u32 = 1;
 pub(crate) struct Shared {
     /// The public key of the issuer, which signs the network's tokens. `None` in a network with certificates.
     pub issuer: Option<[u8; 32]>,
-    /// The provisioning token: the secret in provisioning.jwt, the file with which new servers log in.
+    /// The provisioning token: the secret in provisioning.jwt, the file with which new servers connect.
     #[serde(with = "secret")]
     pub token: Zeroizing<String>,
     /// The password of the brokers' user `provisioner`.
@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     pub has_foreign_image: bool,
     /// The settings with which servers join a mesh.
     pub mesh: BTreeMap<String, String>,
-    /// The files with the facts of servers, separated by colons. `None` in a folder of an earlier release.
+    /// The files with the facts of servers, separated by colons. `None` in a directory of an earlier release.
     pub facts: Option<String>,
 }
 
@@ -57,14 +57,14 @@ pub(super) struct History {
     pub members: BTreeMap<String, String>,
     /// Every list of brokers that a server may still have, in provisioning.jwt or in its configuration.
     pub broker_lists: BTreeSet<Vec<String>>,
-    /// How often the brokers have begun with empty storage. It is part of the name of JetStream's folder, so
+    /// How often the brokers have begun with empty storage. It is part of the name of JetStream's directory, so
     /// raising it gives them a new one.
     pub storage_resets: u32,
-    /// The provisioner's login for running servers (`fleet`) may receive the commands of admins and readers.
+    /// The fleet connection may receive the commands of admins and readers.
     pub serves_operators: bool,
     /// The key for the commands of each operator.
     pub control_keys: BTreeMap<String, SecretText>,
-    /// The logins of removed operators can't be revoked, so their names are not used again.
+    /// The credentials of removed operators can't be revoked, so their names are not used again.
     pub removed_operators: BTreeSet<String>,
     /// Provisioners that have left the description. A key rotation doesn't wait for them, although the
     /// cluster misses them for a day.

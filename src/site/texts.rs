@@ -1,9 +1,9 @@
 //! The configurations and scripts that are generated from a site's description.
 //!
-//! They are generated anew for every change, without regard to the operator's edits, which `update` merges
-//! in afterwards. The logins that they refer to are made in `credentials`.
+//! They are generated anew for every change, without regard to the operator's edits, which `update` merges in
+//! afterwards. The credentials that they refer to are made in `credentials`.
 //!
-//! image.public verifies the provisioning.jwt with which new servers first log in.
+//! image.public verifies the provisioning.jwt with which new servers first connect.
 
 use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::quote::quoted;
@@ -55,7 +55,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     let mut add = |folder: &str, name: &str, text: String, mode| {
         files.push(GeneratedFile { name: format!("{folder}/{name}"), text: text.into(), mode });
     };
-    // The folders that get a ca.pem.
+    // The directories that get a ca.pem.
     let mut with_roots = vec!["provisioner".to_owned()];
 
     add("provisioner", "provisioner.yaml", provisioner(site)?, SECRET);
@@ -64,7 +64,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     if description.certificates {
         add("provisioner", "image.public", shared.image_key.clone(), PUBLIC);
     }
-    // The files for operators' commands are useless until the provisioner's login may receive such commands.
+    // The files for operators' commands are useless until the fleet connection may receive such commands.
     if history.serves_operators {
         add("provisioner", "operators.json", operator_list(site), SECRET);
     }
@@ -255,14 +255,14 @@ fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) ->
     text
 }
 
-/// choria.cfg, the login of the instances.
+/// choria.cfg, the client configuration of the instances.
 fn provisioner_cfg(site: &Site) -> String {
     // The instances of a cluster share this file, and are named after their machines.
     let name = if site.description.cluster { None } else { Some("quartermaster") };
     join(client_settings(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
 }
 
-/// client.conf, the login of an operator.
+/// client.conf, the client configuration of an operator.
 fn client_conf(site: &Site, operator: &SiteOperator) -> String {
     let folder = site.dir.join(&operator.folder).display().to_string();
     let mut text = client_settings(site, Some(&operator.name), &folder, operator.file_stem());
@@ -333,7 +333,7 @@ choria "$@" "$option" "$config/client.conf"
     )
 }
 
-/// rules.yaml, which admits the site's names and lets its operators call the servers.
+/// rules.yaml, which admits the site's names and lets its operators send requests to the servers.
 fn rules(site: &Site) -> String {
     let comments = comments(site);
     let mut settings = Vec::new();

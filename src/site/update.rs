@@ -1,15 +1,11 @@
 //! Works out, in memory, the files that follow from a site's description.
 //!
-//! This is the core of `init`, `site` and `rotate`. It compares the description that the files follow
-//! (`applied`) with the new one, refuses harmful changes, and stages the logins, the generated files and the
-//! site's own records. Nothing is written here, so an error leaves the folder as it was.
+//! This is the core of `init`, `site` and `rotate`. It compares the description that the files follow (`applied`)
+//! with the new one, refuses harmful changes, and stages the credentials, the generated files and the site's own
+//! records. Nothing is written here, so an error leaves the directory as it was.
 //!
 //! `history.generated` always has the generated texts without the operator's edits, because they are the base
 //! of the next merge. The site's state is staged last, after every step that changes it.
-//!
-//! With `service`, instances run as the packaged service, from a copy of `provisioner/` that `site install`
-//! makes. With `cluster`, they share their records and bindings in JetStream. A `joined` site belongs to an
-//! existing network, and doesn't make the files of its brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +94,7 @@ impl Site {
             );
         }
 
-        // The state of an installed instance is outside of this folder, so it has to be assumed.
+        // The state of an installed instance is outside of this directory, so it has to be assumed.
         let may_have_state = before.service || before.provisioner_folder.is_some() || self.has_local_state();
         let moves_to_kubernetes = after.kubernetes && !before.kubernetes;
         if moves_to_kubernetes && !before.cluster && may_have_state {

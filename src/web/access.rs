@@ -23,7 +23,6 @@ const RANDOM_BYTES: usize = 32;
 /// from the same address; the length of the tokens protects against guessing.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Denied {
     /// The `Host` header contains a name that isn't allowed.
@@ -34,14 +33,13 @@ pub(super) enum Denied {
     ReadOnly,
     /// The form was not sent by a page of this session.
     ForeignForm,
-    /// Changes are disabled, because no admin token is configured.
+    /// No admin token is configured.
     ChangesDisabled,
     /// The token file can't be read; the reason is in the log.
     Unusable,
 }
 
 impl Denied {
-    /// The message for users.
     pub(super) fn message(&self) -> &'static str {
         match self {
             Self::Misdirected => {
@@ -105,7 +103,6 @@ pub(super) enum StreamCredential {
     Token(SecretDigest),
 }
 
-/// Tokens and allowed host names of the listener.
 #[derive(Clone, Default)]
 pub(crate) struct AccessSettings {
     /// The token that allows changes; `None` disables changes.
@@ -418,7 +415,6 @@ fn without_port(host: &str) -> &str {
 pub(crate) const MIN_TOKEN: usize = 16;
 pub(crate) const MAX_TOKEN: usize = 1024;
 
-/// Why a token file can't be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenFileError {
     #[error("the token file cannot be read")]

@@ -1,6 +1,6 @@
-//! The HTTP API `/api/v1`: the routes of all verbs, and the OpenAPI document that describes them.
+//! The HTTP API `/api/v1`: the routes of all operations, and the OpenAPI document that describes them.
 //!
-//! Routes and document are both generated from the table of verbs in `crate::api`, so they always agree.
+//! Routes and document are both generated from the table of operations in `crate::api`, so they always agree.
 
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};
@@ -83,7 +83,7 @@ fn fields(operation: &Operation, request: &HttpRequest, body: &[u8]) -> Result<R
     for (name, text) in path.chain(query) {
         let value = match operation.field(&name) {
             Some(field) => field.value(&text),
-            // The verb refuses an unknown field, with a better message than we have here.
+            // The operation refuses an unknown field, with a better message than we have here.
             None => Value::from(text),
         };
         if fields.insert(name, value).is_some() {
@@ -166,7 +166,7 @@ fn openapi() -> Value {
     })
 }
 
-/// The OpenAPI operation for one route of a verb.
+/// The OpenAPI operation for one route of an operation.
 fn openapi_operation(operation: &Operation, route: &str) -> Value {
     let is_change = operation.kind == EndpointKind::Command;
 
@@ -215,7 +215,7 @@ fn openapi_operation(operation: &Operation, route: &str) -> Value {
     openapi_operation
 }
 
-/// The possible responses of a verb, by status code.
+/// The possible responses of an operation, by status code.
 fn responses(operation: &Operation) -> Map<String, Value> {
     let mut errors = ERRORS.to_vec();
     if operation.kind == EndpointKind::Command {

@@ -1,7 +1,7 @@
 //! The handlers of the web pages and their forms.
 //!
-//! Each checks the visitor's permission, gets its data, and lets `pages` render it. Most data comes from the
-//! same verbs that the command line and the API use. Forms that change something all go to [`change`].
+//! Each checks the visitor's permission, gets its data, and lets `pages` render it. Most data comes from the same
+//! operations that the command line and the API use. Forms that change something all go to [`change`].
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
@@ -28,7 +28,7 @@ use crate::api::{ApiError, ButtonPlace, ChangeReport, NewInvitation, Operation, 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct HostParameters {
-    /// The verb that has just changed the host, which the redirect passes on.
+    /// The operation that has just changed the host, which the redirect passes on.
     done: String,
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> 
     }
 }
 
-/// `/invitations`: the valid invitations, which are secrets with which new machines get their names.
+/// `/invitations`: the valid invitations.
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
@@ -231,7 +231,7 @@ pub(super) async fn login(
 
     match site.access.login(&request, &token, &who).await {
         Ok(cookie) => redirect_with_cookie(&cookie),
-        // `Closed`: no admin token is configured. `Unusable`: the file with the token can't be read.
+        // `Unusable` means that the file with the token can't be read.
         Err(denied @ (Denied::WrongToken | Denied::ChangesDisabled | Denied::Unusable)) => {
             login_form(denied.status(), Some(denied.message()), &who)
         }
@@ -362,9 +362,9 @@ impl Visit<'_> {
         }
     }
 
-    /// Shows the rehearsal, or makes the request if the form confirms it.
+    /// Shows the preflight check, or makes the request if the form confirms it.
     async fn reprovision(&self, form: &ChangeForm, session: &LoginSession) -> HttpResponse {
-        // The verb also takes patterns, but the page only shows the rehearsal of one server.
+        // The operation also takes patterns, but the page only shows the preflight check of one server.
         let host = form.value("reprovision");
         if host.is_empty() || host.contains('*') {
             return invalid_form();

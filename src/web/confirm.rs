@@ -1,8 +1,9 @@
 //! Works out what a destructive action would do, so that an admin can confirm it.
 //!
-//! A form asks for this by the prefix `confirm.` on the input that names the verb. The confirmation carries a digest
-//! of the consequence that was shown. That is worked out again, and the action only runs if it is still the same, so
-//! a pattern never removes a server that the admin has not seen. Reprovisioning does the same in `reprovision`.
+//! A form asks for this by the prefix `confirm.` on the input that names the operation. The confirmation carries a
+//! digest of the consequence that was shown. That is worked out again, and the action only runs if it is still the
+//! same, so a pattern never removes a server that the admin has not seen. Reprovisioning does the same in
+//! `reprovision`.
 
 use quartermaster_actors::model::HostState;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! Reads the forms that are sent to `/change`, and turns them into the request of a verb.
+//! Reads the forms that are sent to `/change`, and turns them into the request of an operation.
 
 use crate::api::{Button, Operation, RequestFields, find_operation};
 
@@ -26,7 +26,7 @@ impl ChangeForm {
         self.0.iter().filter(|(name, _)| !["csrf", "why", "confirmed"].contains(&name.as_str()))
     }
 
-    /// The whole request of the user `who`; `None` if the form names no verb that has a button.
+    /// The whole request of the user `who`; `None` if the form names no operation that has a button.
     pub(super) fn request(&self, who: &str) -> Option<RequestedChange> {
         let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
 
@@ -45,8 +45,8 @@ impl ChangeForm {
 }
 
 impl RequestedChange {
-    /// Reads the input that chooses the verb: `do=OPERATION`, `OPERATION=HOST` for a change to a host, or `cause=CAUSE`
-    /// to retry all hosts that fail with it. Each may have the prefix `confirm.`.
+    /// Reads the input that chooses the operation: `do=OPERATION`, `OPERATION=HOST` for a change to a host, or
+    /// `cause=CAUSE` to retry all hosts that fail with it. Each may have the prefix `confirm.`.
     fn from_input(name: &str, value: &str) -> Option<Self> {
         let unprefixed = name.strip_prefix("confirm.");
         let (operation, selector) = match unprefixed.unwrap_or(name) {
@@ -64,8 +64,8 @@ impl RequestedChange {
         Some(Self { operation, button: operation.button?, fields, wants_confirmation: unprefixed.is_some() })
     }
 
-    /// Adds an input that is a further field: `field.NAME` for every verb that has it, or `OPERATION.NAME` for
-    /// one verb. It never replaces a field, so a form can't override `who`.
+    /// Adds an input that is a further field: `field.NAME` for every operation that has it, or `OPERATION.NAME` for
+    /// one operation. It never replaces a field, so a form can't override `who`.
     fn add_field(&mut self, input: &str, text: &str) {
         let Some((scope, name)) = input.split_once('.') else { return };
         let Some(field) = self.operation.field(name) else { return };

@@ -1,6 +1,6 @@
 //! Selects and sorts the servers that the page `/hosts` lists.
 //!
-//! The verb `hosts` only knows the order of names. For any other order, all its pages are read, and the first
+//! The operation `hosts` only knows the order of names. For any other order, all its pages are read, and the first
 //! rows are kept. So a server is sorted by the row that is shown, also if several instances know it.
 
 use std::cmp::Ordering;
@@ -14,7 +14,6 @@ use super::WebState;
 use super::pages::{Part, hosts_parts};
 use crate::api::{ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
 
-/// A column of the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Column {
     #[default]
@@ -85,7 +84,7 @@ fn first_words(host: &HostView, has_rules: bool) -> Option<&str> {
     name.or(host.note.as_deref()).or(stranded).or(not_renewed)
 }
 
-/// The order of the list. The default is that of the verb `hosts`.
+/// The order of the list. The default is that of the operation `hosts`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Order {
     pub column: Column,

@@ -70,7 +70,6 @@ struct LastOverview {
     updated: Option<Instant>,
 }
 
-/// The state that all live pages share.
 pub(super) struct LivePages {
     rates: Mutex<Rates>,
     overview: Mutex<LastOverview>,
@@ -229,7 +228,7 @@ pub(super) enum LiveView {
     Outdated,
     Invitations,
     Removed,
-    /// A page on which only the header and the verdict change.
+    /// A page on which only the header and the health summary change.
     Header,
 }
 
@@ -262,7 +261,7 @@ impl LiveView {
     }
 }
 
-/// So many servers are named for each result of a rehearsal.
+/// So many servers are named for each result of a preflight check.
 const NAMES_PER_GROUP: usize = 5;
 
 /// Some pages read the whole fleet. The pause before a page's own parts are rendered again is this many times as

@@ -37,7 +37,7 @@ use self::live::LivePages;
 use crate::api::{ApiContext, ApiError, Operation, OperationFuture, RequestFields, Via, find_operation};
 use crate::config::ListenAddress;
 
-/// Runs a verb for the listener.
+/// Runs an operation for the listener.
 pub(crate) type RunOperation =
     Arc<dyn Fn(&'static Operation, RequestFields) -> OperationFuture + Send + Sync>;
 
@@ -73,7 +73,6 @@ impl WebState {
     }
 }
 
-/// The state shared by all request handlers.
 struct WebSite {
     pub state: WebState,
     pub access: AccessControl,
@@ -87,7 +86,6 @@ impl WebSite {
     }
 }
 
-/// Why the web listener could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum WebError {
     #[error("could not listen for web requests on {address}")]

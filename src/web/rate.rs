@@ -35,7 +35,6 @@ impl Range {
         Self { name: "24h", label: "24 h", seconds: 24 * 3600, step: 900, sections: 4 };
     pub(super) const ALL: [Self; 4] = [Self::QUARTER_HOUR, Self::HOUR, Self::SIX_HOURS, Self::DAY];
 
-    /// Finds a range by its name in URLs.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|range| range.name == name)
     }

@@ -1,7 +1,8 @@
 //! The button *Reprovision*: a dry run for one server, and then the request that the admin has confirmed.
 //!
 //! The confirmation carries a digest of the dry run that was shown. That is run again, and the server is only
-//! called if the result is the same. No other input of the form reaches the verb, so a call can't be forced.
+//! reprovisioned if the result is the same. No other input of the form reaches the operation, so a request can't be
+//! forced.
 
 use quartermaster_actors::renewal::ReprovisionReceipt;
 use serde_json::json;
@@ -13,7 +14,6 @@ use crate::api::{ApiError, ChangeReport};
 /// The reason in the audit record of a dry run.
 const DRY_RUN: &str = "dry run in the web UI";
 
-/// What an admin has sent.
 pub(super) struct Reprovision<'a> {
     pub host: &'a str,
     pub who: &'a str,

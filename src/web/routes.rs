@@ -133,7 +133,6 @@ pub(super) struct ErrorView {
     pub error: String,
 }
 
-/// A response that must not be cached.
 pub(super) fn uncached(status: StatusCode) -> HttpResponseBuilder {
     let mut response = HttpResponse::build(status);
     response.insert_header((CACHE_CONTROL, "no-store"));
@@ -152,12 +151,10 @@ pub(super) fn html(status: StatusCode, page: Markup) -> HttpResponse {
     uncached(status).content_type("text/html; charset=utf-8").body(page.into_string())
 }
 
-/// An error response of the API.
 pub(super) fn error(status: StatusCode, code: &str, sentence: &str) -> HttpResponse {
     json(status, &ErrorView { code: code.to_owned(), error: sentence.to_owned() })
 }
 
-/// The response to a request without permission.
 pub(super) fn denied(denied: &Denied) -> HttpResponse {
     let mut refusal = error(denied.status(), denied.code(), denied.message());
     if matches!(denied, Denied::NoToken | Denied::WrongToken) {

@@ -13,7 +13,6 @@ pub(super) const IDLE_LIMIT: Duration = Duration::from_mins(30);
 /// A session expires after this time even if it is used.
 pub(super) const AGE_LIMIT: Duration = Duration::from_hours(12);
 
-/// The permission granted by a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Permission {
     Read,

@@ -1,5 +1,5 @@
-//! What a site lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing here
-//! keeps an instance from starting. docs/switching.md goes through the same in order.
+//! What a deployment lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing
+//! here keeps an instance from starting. docs/switching.md goes through the same in order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::daemon::steps::known_steps;
 /// The `renewal.put_back_within` that `init` writes.
 const USUAL_DEADLINE: Duration = Duration::from_secs(90);
 
-/// Warns of settings that don't protect servers as the site may expect.
+/// Warns of settings that don't protect servers as the operator may expect.
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
     protection(config, faults);
     if let Some(rules) = rules {
@@ -34,7 +34,7 @@ pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) 
     }
 }
 
-/// One line for each feature that a site with a helper could still turn on.
+/// One line for each feature that a deployment with a helper could still turn on.
 pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
     if config.rules.is_some() {
         return Vec::new();
@@ -76,7 +76,8 @@ fn fleet_line(config: &Config) -> String {
     format!("fleet: {{{login}collectives: [{}]}}", config.default_collective())
 }
 
-/// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
+/// Warns if the canary rollout, which pauses provisioning when servers don't come up, has no fleet connection to ping
+/// them.
 fn protection(config: &Config, faults: &mut Faults) {
     if config.canary.enabled && config.fleet.is_none() {
         let what = "this section is not set, so Quartermaster cannot confirm that servers restart, detect duplicate \
@@ -119,7 +120,7 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
     }
 }
 
-/// Warns of what would keep a server from being put back.
+/// Warns of what would keep a server from being rolled back.
 fn rollback_identity(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     let signs = config.attempt.features.ed25519 || config.vault.certificates.is_some();
@@ -139,7 +140,7 @@ fn rollback_identity(config: &Config, faults: &mut Faults) {
     }
 }
 
-/// Without a deadline, warns of each step that can keep a called server out of service for long.
+/// Without a deadline, warns of each step that can keep a reprovisioned server out of service for long.
 fn deadline(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     if renewal.rollback_within.is_some() && !renewal.rollback {
@@ -150,7 +151,7 @@ fn deadline(config: &Config, faults: &mut Faults) {
         );
     }
 
-    // With `never`, the site has decided to wait.
+    // With `never`, the operator has decided to wait.
     let has_decided = renewal.rollback && faults.is_set("renewal.put_back_within");
     if has_decided || !renewal.enabled {
         return;

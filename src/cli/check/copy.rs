@@ -1,7 +1,7 @@
-//! Chooses which configuration `check` looks at when it runs in the folder of `init`.
+//! Chooses which configuration `check` looks at when it runs in a site directory.
 //!
-//! `site install` copies the provisioner's files from that folder to the place where the service uses them,
-//! so a machine can have two versions of them. The notes here tell the operator which one is meant.
+//! `site install` copies the provisioner's files from that directory to the place where the service uses them, so a
+//! machine can have two versions of them. The notes here tell the operator which one is meant.
 
 use std::path::Path;
 
@@ -14,14 +14,14 @@ use crate::site::install::destination;
 /// two.
 pub(super) fn is_checked_here(file: &Path) -> bool {
     let packaged = Path::new(PACKAGED_FILE);
-    // The paths in its choria.cfg tell which folder the files are made for. `None` if it is their own.
+    // The paths in its choria.cfg tell which directory the files are made for. `None` if it is their own.
     let made_for = file.parent().and_then(destination);
     let is_made_for_service = made_for.as_deref() == packaged.parent();
 
     if !is_made_for_service {
         note_destination(file);
 
-        // An error is no proof of absence: perhaps only the service can look into its folder.
+        // An error is no proof of absence: perhaps only the service can look into its directory.
         let may_have_service = !matches!(packaged.try_exists(), Ok(false));
         if may_have_service {
             say(&format!(
@@ -35,7 +35,7 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
     say(&format!(
         "note: checking {PACKAGED_FILE}, which the service uses; `quartermaster site install` copies provisioner/ there\n"
     ));
-    // An instance has run in this folder, and what it has learnt about servers is still in this database.
+    // An instance has run in this directory, and what it has learnt about servers is still in this database.
     if file.with_file_name("state/journal.redb").exists() {
         say(
             "note: the service does not have the server records and host key bindings in provisioner/state; \
@@ -45,7 +45,7 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
     false
 }
 
-/// Says so if this configuration of `init` is made for another folder.
+/// Says so if this configuration of `init` is made for another directory.
 pub(crate) fn note_destination(file: &Path) {
     if let Some(home) = file.parent().and_then(destination) {
         say(&format!(

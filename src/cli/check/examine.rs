@@ -1,7 +1,7 @@
-//! Checks what the configuration refers to: helper, providers, keys, tokens, folders and the web listener.
+//! Checks what the configuration refers to: helper, providers, keys, tokens, directories and the web listener.
 //!
-//! The checks use the permissions of the current user. Each adds what it finds to `Faults`, under the
-//! configuration key concerned and with a remedy, so that one run reports all problems.
+//! The checks use the permissions of the current user. Each adds what it finds to `Faults`, under the configuration
+//! key concerned and with a fix, so that one run reports all problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -67,7 +67,7 @@ pub(crate) fn examine(
     for provider in config.providers.values() {
         program_of(config, provider, &path, faults);
     }
-    // A wrong step is a mistake in the configuration's text, unlike the other findings, which are about
+    // A wrong step is a mistake in the configuration's text, unlike the other problems, which are about
     // files.
     let schemas = faults.with_kind(FaultKind::Config, |faults| steps::examine(config, faults));
 
@@ -85,7 +85,7 @@ pub(crate) fn examine_credentials(config: &Config, faults: &mut Faults) {
     web_files(config, faults);
 }
 
-/// Checks that the journal, the daemon's database, can use its folder.
+/// Checks that the journal can use its directory.
 fn state_dir(config: &Config, faults: &mut Faults) {
     let Some(folder) = &config.state_dir else { return };
     let Err(error) = journal::examine(folder) else { return };
@@ -106,7 +106,7 @@ fn state_dir(config: &Config, faults: &mut Faults) {
 /// Checks keys, tokens and certificates by loading them as the vault does.
 fn secrets(config: &Config, faults: &mut Faults) {
     const PROVIDER: &str = "plugin.security.provider";
-    // A signer whose tokens our own brokers refuse does no harm if servers are sent to another network.
+    // A signing key whose tokens our own brokers refuse does no harm if servers are sent to another network.
     let foreign_signer = if settings::servers_join_own_network(config) {
         vault::VaultSeverity::Refuse
     } else {
@@ -157,7 +157,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
     report_vault_faults(found, faults);
 }
 
-/// Adds the vault's findings to `faults`, each with its file and a remedy.
+/// Adds the vault's problems to `faults`, each with its file and a fix.
 fn report_vault_faults(found: Vec<vault::VaultFault>, faults: &mut Faults) {
     let mut refused = BTreeSet::new();
     for fault in found {
@@ -206,7 +206,7 @@ fn caller(config: &Config, faults: &mut Faults) {
         "the certificate is for {name}, but requests are signed as {}, so running servers refuse them",
         config.certname
     );
-    // Only the login `fleet` sends requests to running servers.
+    // Only the fleet connection sends requests to running servers.
     let severity = if config.fleet.is_some() { Severity::Error } else { Severity::Warning };
     faults.about(
         severity,
@@ -373,7 +373,7 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
         return faults.error(KEY, format!("`{}` is a directory", file.display()), "use the path of a file");
     }
 
-    // A file that doesn't exist yet needs a folder in which it can be created.
+    // A file that doesn't exist yet needs a directory in which it can be created.
     let (place, wanted, fix) = match (&metadata, file.parent()) {
         (Err(_), Some(folder)) => {
             let fix =
@@ -402,7 +402,7 @@ fn how_to_load<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> String {
     help.unwrap_or_else(|| "correct the path or the file".to_owned())
 }
 
-/// How to give the current user write access to this file or folder after `error`.
+/// How to give the current user write access to this file or directory after `error`.
 fn how_to_write(path: &Path, error: &std::io::Error, otherwise: &str) -> String {
     match error.kind() {
         ErrorKind::ReadOnlyFilesystem => open_for_service(path),

@@ -162,7 +162,7 @@ const fn exit_for(ok: bool) -> Exit {
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = machine::system_context();
 
-    // The files that `init` wrote into this folder are run by the current user, not by the service.
+    // The files that `init` wrote into this directory are run by the current user, not by the service.
     // `is_checked_here` chooses between them and the service's files.
     if args.config.is_none()
         && args.user.is_none()
@@ -277,7 +277,7 @@ fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: 
     }
 }
 
-/// Tests the login to the broker.
+/// Tests the connection to the broker.
 fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
         Ok((report, problems)) => {
@@ -325,7 +325,7 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
 /// Reports what is wrong with connections that are up.
 fn report_connection_problems(problems: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
     for (connection, problem) in problems {
-        // The login for provisioning has no section of its name, because it comes from choria.cfg.
+        // The provisioning connection has no section of its name, because it comes from choria.cfg.
         let key = if connection == "provisioning" { "plugin.choria.middleware_hosts" } else { connection };
         // The broker refuses a subscription that the daemon can't work without.
         let is_unusable = problem.kind == ProblemKind::Subscription && problem.level == ProblemLevel::Bad;

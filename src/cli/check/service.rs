@@ -1,4 +1,4 @@
-//! The installed systemd service: its user, capabilities, environment and writable folders.
+//! The installed systemd service: its user, capabilities, environment and writable directories.
 //!
 //! Root can read files that the service can't. So `check` asks systemd how the service runs, and examines the
 //! configuration under the same conditions.
@@ -27,7 +27,7 @@ const PACKAGED_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::KILL)
     .union(CapabilitySet::NET_BIND_SERVICE);
-/// Properties that list writable folders, and the folder to which their names are relative.
+/// Properties that list writable directories, and the directory to which their names are relative.
 const WRITABLE: [(&str, &str); 5] = [
     ("ReadWritePaths", "/"),
     ("StateDirectory", "/var/lib"),
@@ -35,7 +35,7 @@ const WRITABLE: [(&str, &str); 5] = [
     ("RuntimeDirectory", "/run"),
     ("CacheDirectory", "/var/cache"),
 ];
-/// Folders hidden by `ProtectHome=`.
+/// Directories hidden by `ProtectHome=`.
 const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
 /// The user and environment with which a configuration is checked.
@@ -68,7 +68,7 @@ impl InstalledService {
         let account = UnixAccount::find(user, get("Group"), &groups)?;
 
         let mut environment = variables(&account, PATH);
-        // Without systemd, assume the packaged state folder, which has the name of the user.
+        // Without systemd, assume the packaged state directory, which has the name of the user.
         let state = if unit.contains_key("StateDirectory") { get("StateDirectory") } else { Some(USER) };
         if let Some(folder) = state.and_then(|folders| folders.split_whitespace().next()) {
             environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{folder}"));
@@ -96,7 +96,7 @@ impl InstalledService {
         Ok(Self { account, capabilities: PACKAGED_CAPABILITIES, environment, unit: BTreeMap::new() })
     }
 
-    /// Reports folders that the unit's sandbox closes although file permissions would allow access.
+    /// Reports directories that the unit's sandbox closes although file permissions would allow access.
     pub(super) fn examine(&self, config: &Config, faults: &mut Faults) {
         let unit_has = |name: &str, value: &str| self.unit.get(name).is_some_and(|set| set == value);
 
@@ -123,7 +123,7 @@ impl InstalledService {
         }
     }
 
-    /// True if the unit lets the service write to this folder.
+    /// True if the unit lets the service write to this directory.
     fn may_write_to(&self, folder: &Path) -> bool {
         let allows = |(property, base): (&str, &str)| {
             let mut names = self.unit.get(property).map_or("", String::as_str).split_whitespace();
@@ -135,7 +135,7 @@ impl InstalledService {
     }
 }
 
-/// How to let the service write to a folder that its unit closes.
+/// How to let the service write to a directory that its unit closes.
 pub(super) fn open_for_service(folder: &Path) -> String {
     format!(
         "make the directory writable with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}",

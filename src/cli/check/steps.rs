@@ -150,8 +150,7 @@ fn is_reported(provider: &ProviderSettings, faults: &Faults) -> bool {
     faults.errors().filter_map(|fault| fault.key.as_deref()).any(|key| key == entry || key == source)
 }
 
-/// Checks whether the schema of a helper that is a provider fits the enabled features. The helper is the
-/// program that decides how each server is configured.
+/// Checks whether the schema of a helper that is a provider fits the enabled features.
 pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
     const KEY: &str = "helper";
     if config.helper_protocol != HelperProtocol::Provider {

@@ -67,7 +67,7 @@ pub(super) fn removed(replies: &InstanceReplies) -> String {
     list(table)
 }
 
-/// The lines for standard error that follow the output of this verb.
+/// The lines for standard error that follow the output of this operation.
 pub(super) fn remarks(operation: &str, replies: &InstanceReplies) -> Vec<String> {
     match operation {
         "invite" => invite_remarks(replies),

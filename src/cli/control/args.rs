@@ -1,8 +1,7 @@
 //! The command line of the commands that talk to instances.
 //!
-//! The subcommand of a verb is generated from its entry in `OPERATIONS`, with an argument for each field of the
-//! request. The shell completion for the names of servers and instances is here too; it asks the instances
-//! for them.
+//! The subcommand of an operation is generated from its entry in `OPERATIONS`, with an argument for each field of the
+//! request. The shell completion for the names of servers and instances is here too; it asks the instances for them.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -110,7 +109,7 @@ pub enum LocalOptions {
     Reprovision(ReprovisionArgs),
 }
 
-/// The command of a verb, with its request.
+/// The command of an operation, with its request.
 #[derive(Debug, Clone)]
 pub struct OperationCommand {
     pub operation: &'static Operation,
@@ -185,7 +184,6 @@ fn fields_with_options(operation: &'static Operation) -> impl Iterator<Item = &'
     fields.filter(|field| operation.name != "diff" || field.name == "names")
 }
 
-/// Builds the subcommand of a verb.
 fn definition(operation: &'static Operation) -> Command {
     let mut command = Command::new(operation.name).args(fields_with_options(operation).map(argument));
     command = match operation.name {
@@ -281,7 +279,6 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of names to request from each instance.
 const MAX_COMPLETIONS: usize = 200;
 
-/// Completes the name of a server.
 fn complete_servers(current: &OsStr) -> Vec<CompletionCandidate> {
     let bodies = query_instances("hosts", with_text(current.to_str().unwrap_or_default()));
     let hosts = bodies.iter().filter_map(|body| body.get("hosts")?.as_array()).flatten();
@@ -289,7 +286,6 @@ fn complete_servers(current: &OsStr) -> Vec<CompletionCandidate> {
     candidates(current, named)
 }
 
-/// Completes the name of an instance.
 fn complete_instances(current: &OsStr) -> Vec<CompletionCandidate> {
     let bodies = query_instances("ping", RequestFields::new());
     let named = bodies

@@ -1,8 +1,8 @@
 //! Sends the requests of a command to instances, and collects their replies with [`crate::api::client`].
 //!
-//! The number of instances is not known in advance. So a request to all of them is sent together with a ping,
-//! and ends when everybody who answered the ping has replied and nothing more arrives. With the login of an
-//! admin or reader, requests and replies are encrypted with that operator's key.
+//! The number of instances is not known in advance. So a request to all of them is sent together with a ping, and
+//! ends when everybody who answered the ping has replied and nothing more arrives. With the credentials of an admin
+//! or reader, requests and replies are encrypted with that operator's key.
 //!
 //! Only one instance reprovisions servers, so only its reply to `reprovision` has a plan.
 
@@ -39,13 +39,11 @@ const DEFAULT_HOSTS: u64 = 100;
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;
 
-/// Why a request got no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AskFault {
     /// No instance is listening, or none replied in time.
     #[error("no instance responded: {0}")]
     Nobody(&'static str),
-    /// The connection to the broker failed.
     #[error("could not send the request to the broker: {0}")]
     Broker(String),
 }
@@ -56,7 +54,6 @@ impl From<async_nats::Error> for AskFault {
     }
 }
 
-/// Why a command can't connect to the instances.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectFault {
     /// What `route` would print about the options or the configuration.
@@ -91,11 +88,11 @@ enum NoResponse {
 /// A connection to running instances.
 pub(crate) struct Instances<'a> {
     pub access: &'a AccessArgs,
-    /// The configuration whose login is used, if it is that of an instance.
+    /// The configuration whose credentials are used, if it is that of an instance.
     pub config: Option<Arc<Config>>,
     /// The prefix of the subjects of requests.
     prefix: String,
-    /// Set for an admin or reader with a login of their own.
+    /// Set for an admin or reader with credentials of their own.
     key: Option<OperatorKey>,
     pub client: ControlClient,
 }
@@ -118,7 +115,7 @@ impl<'a> Instances<'a> {
     ) -> Result<Self, ConnectFault> {
         let (config, key) = match route {
             Route::Instance(config) => match &config.control.operator_key {
-                // An operator's file has only a login, and none of an instance's settings.
+                // An operator's file has only credentials, and none of an instance's settings.
                 Some(file) => (None, Some(OperatorKey::read(file)?)),
                 None => (Some(Arc::clone(config)), None),
             },

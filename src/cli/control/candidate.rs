@@ -35,7 +35,7 @@ const PROVIDER_NEEDS_CONFIG: &str = "the new helper failed for every server. Lik
     `helper` to its command without a wrapper, set `helper_protocol: provider`, and repeat this command with \
     `--config COPY`";
 
-/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their verb.
+/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their operation.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CandidateError {
     #[error("{needs} the provisioner's configuration file: pass it with --config")]
@@ -71,7 +71,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Without `path`, it is the site's own rules with another table.
+    /// Without `path`, it is the active rules with another table.
     pub(super) fn rules(
         config: Option<Arc<Config>>,
         path: Option<&Path>,
@@ -97,7 +97,7 @@ impl Candidate {
         })
     }
 
-    /// `command` is written like the key `helper`. All other settings of the helper are those of the site,
+    /// `command` is written like the key `helper`. All other settings of the helper are those of the configuration,
     /// and so is the wrapper.
     pub(super) fn helper(
         config: Option<Arc<Config>>,
@@ -217,7 +217,7 @@ fn start_provider(config: &Config, program: &str, arguments: &[String]) -> Provi
     ProviderHandle::start_alone(settings.into_parts(Arc::new(drop), Orphans::unadopted()))
 }
 
-/// Connecting has only checked the part of the configuration that the login needs. `needs` begins the error.
+/// Connecting has only checked the part of the configuration that it needs. `needs` begins the error.
 fn valid(
     config: Option<Arc<Config>>,
     needs: &'static str,

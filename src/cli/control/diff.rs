@@ -1,9 +1,9 @@
 //! `quartermaster diff`: shows what would change if the servers were provisioned again.
 //!
-//! It collects the rehearsals of all servers from the instances, page by page, and groups equal results.
+//! It collects the preflight checks of all servers from the instances, page by page, and groups equal results.
 //!
-//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules
-//! can copy secrets into what is shown, so only somebody who has the site's keys may run them.
+//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules can
+//! copy secrets into what is shown, so only somebody who has the deployment's keys may run them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -35,7 +35,7 @@ use crate::site::install::not_installed;
 const NAMED: usize = 3;
 /// The width of the column with the result and the number of servers.
 const INDENT: usize = 17;
-/// How many servers are rehearsed at once with a candidate.
+/// How many servers are checked at once with a candidate.
 const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -56,7 +56,7 @@ pub struct DiffArgs {
 
 #[derive(Default)]
 struct FleetDiff {
-    /// The rehearsal of each server, by its name.
+    /// The preflight check of each server, by its name.
     found: BTreeMap<String, PreflightResult>,
     /// The instances that are asked.
     instances: Vec<String>,
@@ -69,7 +69,6 @@ struct FleetDiff {
     since_ms: Option<i64>,
 }
 
-/// Why the servers could not be compared.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiffError {
     #[error(transparent)]
@@ -89,7 +88,6 @@ pub(super) enum DiffError {
     Undecryptable { instance: String },
 }
 
-/// Runs the command.
 pub(super) async fn run(
     args: &DiffArgs,
     fields: &RequestFields,
@@ -163,7 +161,7 @@ pub(super) async fn prepare_reprovision(
     Ok(())
 }
 
-/// What is to be said if this command runs in the folder of a site whose files are newer than the installed ones.
+/// What is to be said if this command runs in a site directory whose files are newer than the installed ones.
 pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<HealthProblem> {
     if access.config.is_some() || access.server.is_some() {
         return None;
@@ -211,9 +209,9 @@ impl FleetDiff {
         Ok(diff)
     }
 
-    /// Finds out whom to ask. If the instances (the running daemons) share what they know about servers, one
-    /// is enough, preferably the one that would provision them again (`is_responsible`). If each knows only
-    /// its own servers (`is_partial`), all must answer.
+    /// Finds out whom to ask. If the instances share what they know about servers, one is enough, preferably the one
+    /// that would provision them again (`is_responsible`). If each knows only its own servers (`is_partial`), all
+    /// must answer.
     async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, DiffError> {
         let mut fields = fields.clone();
         // An empty page is enough to learn that.
@@ -254,7 +252,7 @@ impl FleetDiff {
         unapplied
     }
 
-    /// Adds the rehearsals that this instance makes with the rules or the helper in use.
+    /// Adds the preflight checks that this instance makes with the rules or the helper in use.
     async fn fetch(
         &mut self,
         instance: &str,
@@ -278,7 +276,7 @@ impl FleetDiff {
         }
     }
 
-    /// Fetches the encrypted facts of this instance's servers, and rehearses them here.
+    /// Fetches the encrypted facts of this instance's servers, and runs their preflight checks here.
     async fn try_candidate(
         &mut self,
         candidate: &Candidate,

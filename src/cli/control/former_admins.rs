@@ -1,7 +1,7 @@
 //! Finds the invitations that admins leave behind, for the report of `site`.
 //!
-//! An invitation is a secret that admits machines, and stays valid when the admin who made it is removed. Only
-//! the running instances know it. If they can't all be asked, the report says so, and never that there is none.
+//! An invitation stays valid when the admin who made it is removed. Only the running instances know it. If they can't
+//! all be asked, the report says so, and never that there is none.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,7 +25,7 @@ struct FoundInvitations {
     gap: Option<String>,
 }
 
-/// A paragraph about the valid invitations of these admins. `config` has the login with which to ask.
+/// A paragraph about the valid invitations of these admins. `config` has the credentials with which to ask.
 pub(crate) fn describe_invitations(admins: &[String], config: PathBuf) -> String {
     let access = AccessArgs { config: Some(config), timeout: TIMEOUT, ..AccessArgs::default() };
     let found = ask(&access)
@@ -60,7 +60,7 @@ impl FoundInvitations {
     }
 }
 
-/// With an admin's own login, `by` is the admin's name. With another login, it is usually `USER@MACHINE`.
+/// With an admin's own credentials, `by` is the admin's name. With others, it is usually `USER@MACHINE`.
 fn is_made_by(invitation: &InvitationView, admins: &[String]) -> bool {
     let user = invitation.by.split_once('@').map_or(invitation.by.as_str(), |(user, _)| user);
     admins.iter().any(|admin| admin.eq_ignore_ascii_case(user))

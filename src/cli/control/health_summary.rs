@@ -1,8 +1,8 @@
-//! The verdict of `status` on each site that has answered, as JSON and as an exit code.
+//! The health summary of `status` for each site that has answered, as JSON and as an exit code.
 //!
 //! Instances of several sites can share a broker, so the replies are grouped by the label `site` from their
-//! configurations, and `HealthSummary` judges each group. A verdict only changes the exit code if `--fail-on`
-//! asks for that. docs/reference/control.md explains each value of `--fail-on`.
+//! configurations, and `HealthSummary` judges each group. A summary only changes the exit code if `--fail-on` asks
+//! for that. docs/reference/control.md explains each value of `--fail-on`.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::show::{json_members, readable};
 use crate::api::client::InstanceReplies;
 use crate::api::{HealthSummary, InstanceReports, ProblemKind, ProblemLevel, StatusReply, joined_overview};
 
-/// The instances of one site, with the verdict on them.
+/// The instances of one site, with their health summary.
 pub(super) struct JudgedSite {
     pub name: String,
     pub replies: Vec<StatusReply>,
@@ -23,7 +23,7 @@ pub(super) struct JudgedSite {
     pub health_summary: HealthSummary,
 }
 
-/// Groups the replies by site and judges each site. The one with the worst verdict comes first.
+/// Groups the replies by site and judges each site. The one with the worst health comes first.
 pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
     let mut by_site = BTreeMap::<_, Vec<_>>::new();
     for reply in readable::<StatusReply>(replies) {
@@ -58,7 +58,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
     sites
 }
 
-/// The output of `status --json`: the replies, the worst verdict, and that of each site if there are several.
+/// The output of `status --json`: the replies, the worst health summary, and that of each site if there are several.
 pub(super) fn json(replies: &InstanceReplies) -> String {
     let sites = sites(replies);
     let unanswered = HealthSummary::unanswered("no instance returned a readable status");

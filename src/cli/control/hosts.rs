@@ -1,6 +1,6 @@
 //! Formats the replies to `hosts`, a table of servers, and to `host`, one server with its history.
 //!
-//! Each instance replies with the servers that it knows. The history calls a cycle an attempt.
+//! Each instance replies with the servers that it knows.
 
 use std::fmt::Write as _;
 
@@ -178,7 +178,7 @@ fn coloured(state: HostState) -> Cell {
     }
 }
 
-/// The text of `host`: the server's present state, its last rehearsal, and the attempts to provision it.
+/// The text of `host`: the server's present state, its last preflight check, and the attempts to provision it.
 pub(super) fn host(report: &HostReport) -> String {
     let fix = fix_label();
     let mut out = format!("{} on {}: ", report.host, report.instance);
@@ -206,7 +206,7 @@ pub(super) fn host(report: &HostReport) -> String {
         }
     }
 
-    // Each attempt keeps its own error, and each condition its evidence, so only these lines are shortened.
+    // Each attempt keeps its own error, and each condition its details, so only these lines are shortened.
     if Terminal::of_stdout().is_some() {
         out = without_repeats(&out);
     }

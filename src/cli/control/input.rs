@@ -21,7 +21,6 @@ use crate::daemon::preflight::snapshot_keys;
 /// Authors of helpers often have no broker at hand, and should not wait long for one.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a server's real input is not available.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoInput {
     #[error(transparent)]

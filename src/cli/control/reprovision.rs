@@ -1,7 +1,6 @@
 //! `quartermaster reprovision`: shows the plan, and with `--wait` follows the request to its end.
 //!
-//! One instance calls the servers back. It answers the request with a plan, and this command polls it for
-//! progress.
+//! One instance reprovisions the servers. It answers the request with a plan, and this command polls it for progress.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::api::client::InstanceReplies;
 use crate::api::{ChangeReport, ProgressReport, RequestFields, servers};
 
 const POLL: Duration = Duration::from_secs(1);
-/// How long `--wait` goes on while no instance can make calls. That is enough for a failover.
+/// How long `--wait` goes on while no instance can reprovision. That is enough for a failover.
 const BLOCKED_FOR: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Clone, clap::Args)]
@@ -106,9 +105,8 @@ async fn wait(
         let progress = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress);
 
         if let Some(progress) = progress {
-            // `waiting` servers have not been called yet, and those `away` were called and don't serve yet.
-            // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may
-            // pass.
+            // `waiting` servers have not been sent a request yet, and those `away` are not back in service yet.
+            // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may pass.
             let has_no_more_calls = progress.waiting == 0 || progress.is_stopped;
             if progress.out_of_service == 0 && has_no_more_calls {
                 return Ok(progress);
@@ -185,7 +183,7 @@ pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }
 
-    // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
+    // A preflight check predicts what the servers will get. Outside of a dry run, only the bad news is shown.
     let mut shown = receipt.preflight.clone();
     shown.retain(|group| plan.dry_run || group.preflight.would_fail() || group.preflight.shuts_down());
     format!("{text}\n{}", diff::text(&shown, false))

@@ -1,8 +1,8 @@
-//! Finds the broker and the login of a command, in its options or in the configuration of an instance.
+//! Finds the broker and the credentials of a command, in its options or in the configuration of an instance.
 //!
-//! The first of these counts: `--server`, `--config`, the configuration of a site or an operator in the
-//! working directory, and that of the packaged service. An operator's folder has control.yaml and the key
-//! that encrypts their commands.
+//! The first of these counts: `--server`, `--config`, the configuration of a site or an operator in the working
+//! directory, and that of the packaged service. An operator's directory has control.yaml and the key that encrypts
+//! their commands.
 
 use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -58,7 +58,7 @@ pub(crate) fn route(
         }
     };
 
-    // A command only needs the login, so errors in the rest of the configuration don't stop it.
+    // A command only needs to connect, so errors in the rest of the configuration don't stop it.
     let (loaded, other_errors) = load_connection(&file, choria, system);
     match loaded.usable() {
         // The encrypted requests of operators have fixed subjects, so `--prefix` doesn't apply.
@@ -84,11 +84,10 @@ pub(crate) fn route(
     }
 }
 
-/// The configuration in the working directory, if that is the folder of a site, or the user's own as an
-/// operator.
+/// The configuration in the working directory, if that is a site directory, or the user's own as an operator.
 fn local_file(system: &SystemContext<'_>) -> Option<PathBuf> {
     if let Some(file) = initialised_file(system) {
-        // This is the site's provisioner.yaml, or an admin's login if the provisioner's key can't be opened.
+        // This is the site's provisioner.yaml, or an admin's file if the provisioner's key can't be opened.
         return Some(control_file(file));
     }
 
@@ -98,8 +97,8 @@ fn local_file(system: &SystemContext<'_>) -> Option<PathBuf> {
     (is_own && file.with_extension("key").exists()).then_some(file)
 }
 
-/// Prefers the keys and certificates beside an operator's configuration to those that it names. Its paths
-/// lead to the folder in which it was written, which may be on another machine.
+/// Prefers the keys and certificates beside an operator's configuration to those that it names. Its paths lead to the
+/// directory in which it was written, which may be on another machine.
 fn use_own_folder(config: &mut Config) {
     let folder = config.yaml_file.with_file_name("");
     if let Some(file) = &mut config.control.operator_key {
@@ -121,7 +120,7 @@ fn use_own_folder(config: &mut Config) {
     }
 }
 
-/// The login that the options beside `--server` describe.
+/// The credentials that the options beside `--server` describe.
 fn control_from_options(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
     let unreadable = |file: &Path, error: &std::io::Error| {
         (Exit::Failure, format!("error: failed to read `{}`: {error}\n", file.display()))

@@ -1,6 +1,6 @@
 //! Formats the replies of instances as text or JSON.
 //!
-//! Replies arrive as JSON, and the verb tells their type. Verbs with a long output have their own modules;
+//! Replies arrive as JSON, and the operation tells their type. Operations with a long output have their own modules;
 //! those that change something share one short format, which is here.
 
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) fn json(replies: &InstanceReplies) -> String {
     json_members(replies).to_string()
 }
 
-/// The object of `--json` without its exit code, for commands that add members to it.
+/// The object of `--json` without its exit code, for commands that add fields to it.
 pub(super) fn json_members(replies: &InstanceReplies) -> Value {
     let errors = replies.replies.iter().filter_map(|reply| {
         let error = reply.body.as_ref().err()?;
@@ -64,8 +64,8 @@ pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
     lines
 }
 
-/// Adds an error for each response to this verb that can't be read. The response stays, so that `--json`
-/// still shows it.
+/// Adds an error for each response to this operation that can't be read. The response stays, so that `--json` still
+/// shows it.
 pub(crate) fn report_unreadable(operation: &str, replies: &mut InstanceReplies) {
     let parse_error = |body: &Value| match operation {
         "status" => read::<StatusReply>(body).err(),
@@ -88,7 +88,7 @@ pub(crate) fn report_unreadable(operation: &str, replies: &mut InstanceReplies) 
     replies.replies.extend(errors);
 }
 
-/// The replies to this verb as text for standard output.
+/// The replies to this operation as text for standard output.
 pub(crate) fn text(operation: &str, replies: &InstanceReplies) -> String {
     let text = unfolded_text(operation, replies);
     // These print JSON, which a line break inside a string would change.

@@ -1,8 +1,8 @@
 //! Formats `status`: as a screen for a terminal, and as lines for other programs.
 //!
-//! A terminal gets one screen for each site, with the verdict at the top and as much detail as fits. Other
-//! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
-//! verdicts; `operate::health` draws them.
+//! A terminal gets one screen for each site, with the health summary at the top and as much detail as fits. Other
+//! programs get all lines of every instance, followed by the problems and the summary. This file only renders what
+//! `api::health` has worked out.
 
 use quartermaster_actors::model::{HostState, TrackerView, shown_cause};
 use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, Problem};
@@ -46,14 +46,14 @@ fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String 
     let mut text = total(replies).unwrap_or_default();
     text.push_str(&each(replies, status));
 
-    // In reverse order, the worst verdict is the last line.
+    // In reverse order, the worst health summary is the last line.
     for site in sites.iter().rev() {
         text.push_str(&health_summary_lines(site, sites.len() > 1));
     }
     text
 }
 
-/// The end of the text for other programs. The verdict is its last line.
+/// The end of the text for other programs. The health summary is its last line.
 fn health_summary_lines(
     JudgedSite { name, replies, overview, health_summary, .. }: &JudgedSite,
     names_site: bool,
@@ -82,8 +82,8 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
     let instances: Vec<_> = replies.iter().map(|reply| &reply.status).collect();
     let Some(first) = instances.first() else { return Screen::default() };
 
-    // Failing servers are left out here, because the table of problems shows them. The findings that decide
-    // the verdict are its troubles, and the others become notes.
+    // Failing servers are left out here, because the table of problems shows them. The problems that decide
+    // the headline are its troubles, and the others become notes.
     let health_problems =
         health_summary.problems.iter().filter(|problem| problem.kind != ProblemKind::Failing);
     let deciding = if health_summary.is_bad { ProblemLevel::Bad } else { ProblemLevel::Unproven };
@@ -106,7 +106,7 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
     let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
     lines.extend(health_summary.advice.iter().map(|advice| ("warning", shown.add(advice))));
 
-    // A standby, which only waits to replace the leader, knows less about staging and renewal.
+    // A standby, which only waits to replace the leader, knows less about the canary rollout and renewal.
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
     lines.extend(notes(&active.tracker));
     if let Some(oldest) = &overview.oldest_waiting {
@@ -128,7 +128,7 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
     }
 }
 
-/// The number of serving servers, even if it is zero, followed by each other state that has servers.
+/// The number of servers in service, even if it is zero, followed by each other state that has servers.
 fn counts_line(overview: &FleetOverview) -> String {
     let describe = |state: HostState| format!("{} {}", state.name(), overview.counts.of(state));
 
@@ -155,7 +155,7 @@ fn row(
     }
 }
 
-/// Says whom the verdict is about: the site, its instances, and their leader.
+/// Says whom the health summary is about: the site, its instances, and their leader.
 fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
     let site = if first.site.is_empty() { String::new() } else { format!("site {} · ", first.site) };
     let leader = all.iter().find(|instance| instance.cluster == "election" && instance.run_state.leading);
@@ -169,7 +169,7 @@ fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
     }
 }
 
-/// The screen's notes on renewal and staging, each with its label.
+/// The screen's notes on renewal and the canary rollout, each with its label.
 fn notes(view: &TrackerView) -> Vec<(&'static str, String)> {
     let TrackerView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut notes = Vec::new();
@@ -256,7 +256,7 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
     format!("{instance}: {}\n", lines.join(&format!("\n{instance}: ")))
 }
 
-/// The lines on staging, on requests to reprovision, and on the expiry of credentials.
+/// The lines on the canary rollout, on requests to reprovision, and on the expiry of credentials.
 fn tracker(view: &TrackerView) -> Vec<String> {
     let TrackerView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut lines = Vec::new();
@@ -277,7 +277,7 @@ fn tracker(view: &TrackerView) -> Vec<String> {
         let known = servers(credentials.known);
         // Overdue servers should have been renewed by now, but their credentials are still valid.
         let overdue = credentials.overdue;
-        // Stranded servers have expired credentials, or have not served since they were configured or called.
+        // Stranded servers have expired credentials, or have not come back into service after a change.
         let stranded = credentials.stranded;
         lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} out of service"));
     }

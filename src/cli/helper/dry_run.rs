@@ -7,7 +7,7 @@ use quartermaster_proto::helper::{DRY_RUN, HelperInput};
 use serde_json::value::{RawValue, to_raw_value};
 use zeroize::Zeroizing;
 
-/// The members of an input, whose values stay as they are written.
+/// The fields of an input, whose values stay as they are written.
 type Members<'a> = BTreeMap<String, &'a RawValue>;
 
 pub(super) fn has_sign(input: &[u8]) -> bool {
@@ -15,8 +15,8 @@ pub(super) fn has_sign(input: &[u8]) -> bool {
     members.get(DRY_RUN).is_some_and(|sign| sign.get() == "true")
 }
 
-/// Appends the sign and leaves the rest as it is, because some helpers rely on the order of the fields.
-/// `input` is a JSON object with at least one field.
+/// Appends the field and leaves the rest as it is, because some helpers rely on the order of the fields. `input` is a
+/// JSON object with at least one field.
 pub(super) fn with_sign(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::Error> {
     let sign = to_raw_value(&true)?;
     let mut members: Members<'_> = serde_json::from_slice(input)?;

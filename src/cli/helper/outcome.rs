@@ -3,9 +3,6 @@
 //!
 //! This is the judging part of `helper test`. It builds the requests with the daemon's own functions, but
 //! puts placeholders where the daemon would sign or encrypt something.
-//!
-//! With `features.pki` servers log in with a certificate, and with `features.ed25519` with a token that the
-//! daemon signs.
 
 use std::collections::BTreeSet;
 
@@ -26,14 +23,12 @@ use serde_json::{Value, json};
 
 use crate::redact::KEY_PLACEHOLDER;
 
-/// What would happen to the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum HelperDecision {
     Configure,
     /// The helper is asked again later.
     Defer,
-    /// The server is shut down.
     Shutdown,
     /// The server is upgraded before anything else.
     Upgrade,
@@ -42,7 +37,6 @@ pub(super) enum HelperDecision {
     Fail,
 }
 
-/// A request that would be sent to the server.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct PlannedRequest {
     /// Agent and action, such as `choria_provision#configure`.
@@ -50,7 +44,6 @@ pub(super) struct PlannedRequest {
     pub arguments: Value,
 }
 
-/// The expected result of a reply, with its problems.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct HelperOutcome {
     pub decision: HelperDecision,
@@ -61,7 +54,6 @@ pub(super) struct HelperOutcome {
     pub server_token: Option<Value>,
     /// Problems that make the provisioning of the server fail.
     pub errors: Vec<String>,
-    /// Probable mistakes.
     pub warnings: Vec<String>,
     /// The configuration would be sent, although it puts the server outside the monitored collectives.
     #[serde(skip)]
@@ -113,7 +105,7 @@ struct Inventory {
     upgradable: bool,
 }
 
-/// The site's settings that influence the outcome.
+/// The settings that influence the outcome.
 #[derive(Debug, Clone)]
 pub(super) struct ReplyContext<'a> {
     pub features: Features,
@@ -131,7 +123,6 @@ pub(super) struct ReplyContext<'a> {
     pub certifies: Result<bool, String>,
 }
 
-/// Determines what would happen after `reply`.
 pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
     let mut outcome = HelperOutcome { decision: HelperDecision::Configure, ..HelperOutcome::default() };
     let wish = HelperWish::of(reply);
@@ -176,7 +167,7 @@ pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyCon
     outcome
 }
 
-/// Warns if the server would refuse the call of one of these logins, or if its own files decide that.
+/// Warns if the server would refuse a reprovision request from one of these callers, or if its own files decide that.
 pub(crate) fn missing_policy(reply: &HelperReply, callers: &[PolicyCaller]) -> Option<String> {
     if reply.configuration.is_empty() {
         return None;
@@ -359,7 +350,6 @@ impl HelperOutcome {
         false
     }
 
-    /// Adds the requests `configure` and `restart`.
     fn configure(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         let config = ConfigureInput::config_text(&reply.configuration);
         let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());

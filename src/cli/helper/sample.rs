@@ -1,8 +1,8 @@
 //! Creates realistic input for `helper test`, with newly generated keys.
 //!
-//! It stands for what the daemon fetches from a server. Features add parts to it: `pki` a certificate
-//! request, `ed25519` a public key, `jwt` the claims of the server's first login, and `admission` its SSH
-//! host key. On a site of `init`, the claims are those of its own provisioning.jwt.
+//! It stands for what the daemon fetches from a server. Features add parts to it: `pki` a certificate request,
+//! `ed25519` a public key, `jwt` the claims of provisioning.jwt, and `admission` its SSH host key. On a site of
+//! `init`, the claims are those of its own provisioning.jwt.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,14 +22,13 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::config::INITIALISED_FILE;
 use crate::site::IMAGE_TOKEN;
 
-/// The folder for the sample server's TLS files.
+/// The directory for the sample server's TLS files.
 const SSLDIR: &str = "/etc/choria/ssl";
-/// The folder for its Ed25519 seed.
+/// The directory for its Ed25519 seed.
 const DIRECTORY: &str = "/etc/choria";
 const HOST_KEY: &str = "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU";
 const DAY: i64 = 24 * 60 * 60;
 
-/// Why the sample could not be created.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SampleError {
     #[error(transparent)]
@@ -42,7 +41,7 @@ pub(super) enum SampleError {
     Image { file: PathBuf, source: io::Error },
 }
 
-/// The claims of the site's provisioning.jwt, if this configuration is in a folder of `init` that has one.
+/// The claims of the site's provisioning.jwt, if this configuration is in a site directory that has one.
 pub(crate) fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleError> {
     let Some(site) = yaml.ancestors().nth(2).filter(|_| yaml.ends_with(INITIALISED_FILE)) else {
         return Ok(None);

@@ -1,5 +1,5 @@
 //! `quartermaster provider …`: tests, describes, pins, wraps and replays providers, for their authors and for
-//! operators. A provider is a long-running process that executes provisioning steps, such as creating a DNS record.
+//! operators.
 //!
 //! This file dispatches the subcommands and has what they share. For the protocol, see docs/providers/writing.md.
 
@@ -61,7 +61,6 @@ pub(crate) fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
     })
 }
 
-/// Why a subcommand has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
     /// A file or the operating system has failed. `attempt` says at what.

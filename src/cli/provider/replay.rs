@@ -3,8 +3,7 @@
 //! The recording is read into pairs of request and response. Each request on standard input then gets the
 //! response of the pair that matches it best, so that a run can be repeated without the real provider.
 //!
-//! `played` is all that changes during a replay. Equal requests get their responses in the recorded order,
-//! and then the last one again.
+//! Equal requests get their responses in the recorded order, and then the last one again.
 
 use std::io::{BufRead as _, Write as _, stdin, stdout};
 use std::path::{Path, PathBuf};
@@ -170,7 +169,7 @@ fn most_similar(calls: &[RecordedCall], method: &str, params: &Value) -> Option<
     best
 }
 
-/// Counts the equal attributes in the parameters of two calls. Masked ones are no evidence, and don't count.
+/// Counts the equal attributes in the parameters of two calls. Masked ones prove nothing, and don't count.
 fn common_attrs(recorded: &Value, asked: &Value) -> usize {
     let Some(Value::Object(recorded)) = recorded.get("attrs") else { return 0 };
     let Some(Value::Object(asked)) = asked.get("attrs") else { return 0 };

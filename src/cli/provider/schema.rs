@@ -2,8 +2,7 @@
 //! records digests to detect changed programs, and other commands keep the schemas of pinned programs in a
 //! cache.
 //!
-//! To *probe* a provider is to run it with the argument `schema`, or with `by_describe` to send it the
-//! request `describe`. A program is *pinned* if its settings name its SHA-256 digest.
+//! A program is *pinned* if its settings name its SHA-256 digest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +36,6 @@ pub struct SchemaArgs {
     pub json: bool,
 }
 
-/// `provider schema`: prints the schema of a program.
 pub(crate) async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
     let probed = probe(&settings(&args.program), &Orphans::unadopted()).await;
     let Probed { schema, warnings, .. } = probed.map_err(|error| CommandError::Call(error.into()))?;
@@ -141,7 +139,6 @@ struct LockFormat {
     form: u32,
 }
 
-/// The recorded state of a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LockedProvider {
     pub name: String,

@@ -158,9 +158,8 @@ async fn provision(
     Ok(Executed { outputs: json_object(&text).map_err(invalid)?, undo: None })
 }
 
-/// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are
-/// `null`, except for `machine` (the verified host key), which a helper only gets with `admission`. A dry run
-/// also has its sign.
+/// Builds the helper's input: a JSON object with the fields [`ATTRS`], in this order. Missing ones are `null`, except
+/// for `machine` (the verified host key), which a helper only gets with `admission`. A dry run also has `dry_run`.
 fn input(attrs: &Members) -> Zeroizing<Vec<u8>> {
     let is_sent = |name: &&str| !["machine", DRY_RUN].contains(name) || attrs.contains_key(*name);
     let names = ATTRS.into_iter().chain([DRY_RUN]).filter(is_sent);

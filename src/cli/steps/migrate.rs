@@ -1,5 +1,5 @@
-//! Reads the records of runs (`record.rs`) that have an earlier format. Each line is a JSON object, whose
-//! member `t` is its kind.
+//! Reads the records of runs (`record.rs`) that have an earlier format. Each line is a JSON object, whose field `t`
+//! is its kind.
 //!
 //! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while
 //! they are read. A line `format` separates them from the lines that this version adds.
@@ -102,7 +102,7 @@ fn or_default(line: &mut Members, name: &str, value: impl Into<Value>) {
     line.entry(name.to_owned()).or_insert_with(|| value.into());
 }
 
-/// Makes `undo` a list. Format 1 has a list only for several calls, and no member for none.
+/// Makes `undo` a list. Format 1 has a list only for several calls, and no field for none.
 fn list_undo(line: &mut Members) {
     let calls = match line.remove("undo") {
         None | Some(Value::Null) => Vec::new(),

@@ -140,7 +140,6 @@ pub struct OutputArgs {
     pub trace_wire: Option<PathBuf>,
 }
 
-/// Why a command can't continue.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepsError {
     #[error("cannot read {}", .0.display())]
@@ -160,7 +159,6 @@ pub(crate) enum StepsError {
     /// The errors in the file were printed.
     #[error("the steps cannot run until the reported errors are fixed")]
     Faults,
-    /// The command line can't be used.
     #[error("{0}")]
     Usage(String),
 }

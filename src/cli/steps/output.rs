@@ -74,7 +74,6 @@ fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static 
     }
 }
 
-/// Something that happens during a run or its undo.
 #[derive(Debug)]
 pub(super) enum RunEvent<'e> {
     /// A record was written. `json` is its line with secrets masked.

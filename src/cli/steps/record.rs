@@ -2,9 +2,8 @@
 //! (docs/providers/index.md).
 //!
 //! `apply` writes it, and `undo` continues it. The first line is the [`RunHeader`]. Most others are a
-//! [`LedgerRecord`], whose kind is in the member `t`; replaying them gives the [`Ledger`], the state of all
-//! steps. The outcome of a call is *unknown* if it was sent and no result was recorded. Secrets, which an
-//! undo may contain too, are encrypted in place, and are *lost* if the key is missing.
+//! [`LedgerRecord`], whose kind is in the field `t`; replaying them gives the [`Ledger`]. Secrets, which an undo may
+//! contain too, are encrypted in place, and are *lost* if the key is missing.
 //!
 //! The file is locked while it is in use, and complete lines are never changed. Opening it removes an
 //! incomplete last line, which a crash may have left, but only after all other lines were understood. So a
@@ -40,15 +39,14 @@ pub(crate) const FORMAT: u64 = 2;
 const MAX_BYTES: u64 = 1 << 30;
 /// Maximum number of unreadable lines in an error message.
 const MAX_LISTED: usize = 10;
-/// An object with only this member is an encrypted value.
+/// An object with only this field is an encrypted value.
 pub(crate) const SEALED: &str = "x_sealed";
-/// The members of a record that may contain secrets.
+/// The fields of a record that may contain secrets.
 const VALUES: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
 // limit: the record of a run: {} levels
 const MAX_DEPTH: usize = 140;
 const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: MAX_DEPTH, max_items: 16_000_000 };
 
-/// Why a record can't be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RecordError {
     #[error("the run record {} cannot be {what}", path.display())]
@@ -363,7 +361,7 @@ impl RunRecord {
         self.line(record, "{}", SecretHandling::Mask)
     }
 
-    /// The record as one JSON object, with the members of the JSON object `more` added.
+    /// The record as one JSON object, with the fields of the JSON object `more` added.
     fn line(&self, record: &LedgerRecord, more: &str, handling: SecretHandling) -> String {
         let (public, values) = record.split();
         let values = values.and_then(|values| members(values.as_bytes()));
@@ -371,7 +369,7 @@ impl RunRecord {
         joined(&[&public, &values, more, &now()])
     }
 
-    /// Like [`Self::cover`] for each member. The names stay readable.
+    /// Like [`Self::cover`] for each field. The names stay readable.
     fn cover_each(&self, members: &Members, handling: SecretHandling) -> Value {
         members.iter().map(|(name, part)| (name.clone(), self.cover(part, handling))).collect()
     }
@@ -467,7 +465,7 @@ fn format_member() -> String {
     format!("{{\"format\":{FORMAT}}}")
 }
 
-/// Joins the texts of JSON objects into one object, and keeps the order of their members.
+/// Joins the texts of JSON objects into one object, and keeps the order of their fields.
 fn joined(objects: &[&str]) -> String {
     let members = objects.iter().filter_map(|object| object.strip_prefix('{')?.strip_suffix('}'));
     let members: Vec<&str> = members.filter(|members| !members.is_empty()).collect();

@@ -27,7 +27,7 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
     };
     if let Some(file) = &args.server {
         let mut input = read(file)?;
-        // Steps refer to these directly, and not as members of `server`.
+        // Steps refer to these directly, and not as fields of `server`.
         sample.extend(input.remove_entry("machine"));
         sample.extend(input.remove("row").map(roots_of_row).unwrap_or_default());
         sample.insert("server".to_owned(), server(input, file)?);

@@ -3,9 +3,8 @@
 //! [`RunProviders`] owns the processes of the providers. [`StepsSession`] sends the calls of steps to them,
 //! writes each change of state to the record of the run, and shows it with secrets masked.
 //!
-//! `log` is the shared handle to the ledger, and only its owner may write to it. If the record can't be
-//! written, the steps lose the log and stop, because a step that isn't recorded could not be undone later.
-//! The secrets in an entry are learned before it is written. A call's *key* identifies it across attempts.
+//! If the record can't be written, the steps lose the log and stop, because a step that isn't recorded could not be
+//! undone later. The secrets in an entry are learned before it is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -180,8 +179,7 @@ impl StepsSession {
         }
     }
 
-    /// Appends an entry to the run's file, after learning the secrets in it. If that fails, the steps lose
-    /// their log and stop, because a step that isn't recorded could not be undone later.
+    /// Appends an entry to the run's file, after learning the secrets in it.
     fn write(&self, record: &LedgerRecord) {
         self.log.look(|ledger| self.find_secrets(record, ledger));
         if let Err(error) = self.record.write(record) {

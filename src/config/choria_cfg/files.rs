@@ -1,7 +1,7 @@
 //! Finds the files that make up choria.cfg, and parses their lines.
 //!
-//! Settings come from the main file, then from the folder `plugin.d` beside it, and then from the *project
-//! files*: each `choria.conf` in the working directory or above it. A later value replaces an earlier one.
+//! Settings come from the main file, then from the directory `plugin.d` beside it, and then from the *project files*:
+//! each `choria.conf` in the working directory or above it. A later value replaces an earlier one.
 //!
 //! The quirks are those of Choria and of the Choria Provisioner, which Quartermaster replaces, so that an
 //! existing file means the same here.
@@ -17,9 +17,9 @@ use crate::account::how_to_read;
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
-/// The default path: the first existing file in the home directory, then in the system's folders. If there is
-/// none, it prefers a system file that the user has no permission to reach: that may exist, and its error
-/// says how to get access.
+/// The default path: the first existing file in the home directory, then in the system's directories. If there is
+/// none, it prefers a system file that the user has no permission to reach: that may exist, and its error says how to
+/// get access.
 pub(crate) fn default_path(system: &SystemContext<'_>) -> PathBuf {
     let home = system.home().map(PathBuf::from);
     let user_files = home.iter().flat_map(|home| [home.join(".choriarc"), home.join(".mcollective")]);

@@ -19,7 +19,6 @@ use quartermaster_common::duration::{DurationError, parse_cfg_duration, show_dur
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
-/// The type of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CfgKind {
     /// A string, unchanged.
@@ -120,7 +119,6 @@ settings! {
     "plugin.nats.credentials": Text, "MCOLLECTIVE_NATS_CREDENTIALS";
 }
 
-/// The parsed value of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CfgValue {
     Text(String),
@@ -251,7 +249,7 @@ fn show_value(name: &str, value: &CfgValue) -> Json {
     }
 }
 
-/// A list without the logins that its addresses can contain.
+/// A list without the credentials that its addresses can contain.
 fn show_list(items: &[String]) -> Json {
     let shown = items.iter().enumerate().map(|(index, item)| {
         let address = without_credentials(item);
@@ -265,7 +263,7 @@ pub(super) fn without_credentials(address: &str) -> &str {
     address.rsplit_once('@').map_or(address, |(_, host)| host)
 }
 
-/// Whether a login ends after the item at `index`. A password with commas is split into several items.
+/// Whether credentials end after the item at `index`. A password with commas is split into several items.
 pub(super) fn may_be_password(items: &[String], index: usize) -> bool {
     items.iter().skip(index + 1).any(|item| item.contains('@'))
 }

@@ -1,7 +1,7 @@
 //! `init --mesh`: lets `quartermaster-mesh` create a mesh that the servers of the network may join.
 //!
-//! A mesh keeps files on machines filled with values from NATS. The provisioner doesn't depend on its code,
-//! so this runs its program: once to create the mesh, and once for the settings that servers need to join.
+//! The provisioner doesn't depend on the mesh's code, so this runs its program: once to create the mesh, and once for
+//! the settings that servers need to join.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 use crate::site::{Site, SiteError};
 
 const PROGRAM: &str = "quartermaster-mesh";
-/// The mesh's folder, inside that of `init`.
+/// The mesh's directory, inside that of `init`.
 pub(super) const FOLDER: &str = "mesh";
 
 /// Refuses an address that a Choria broker has. Both kinds of broker listen on all addresses of their machine,

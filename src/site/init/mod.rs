@@ -1,8 +1,8 @@
 //! `quartermaster init`: creates the site directory, with everything that a Choria network with Quartermaster
 //! needs, or renews the credentials in it.
 //!
-//! The command turns its options into a description (site.yaml), from which `commands::site` generates the files.
-//! `network` generates or loads the keys of the whole network, and `mesh` adds the optional mesh.
+//! The command turns its options into a description (site.yaml), from which [`Site`] generates the files. `network`
+//! generates or loads the keys of the whole network, and `mesh` adds the optional mesh.
 
 mod mesh;
 mod network;

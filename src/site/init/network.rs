@@ -56,8 +56,8 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
         None => password()?,
     };
 
-    // The signer is the CA for the certificates of servers. `Site::create` only makes one that stays in the
-    // site's folder, so one that goes to Vault is made here.
+    // This is the intermediate CA for the certificates of servers. `Site::create` only makes one that stays in the
+    // site directory, so one that goes to Vault is made here.
     if site.description.vault.is_some() {
         site.make_signer("provisioner/signer")?;
     }
@@ -130,9 +130,8 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
         .and_then(|key| verify_provisioning(jwt.trim(), &key, clock::now()))
         .map_err(|error| unusable(file, causes(&error)))?;
 
-    // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission
-    // ties each name to one machine. It needs the facts in evidence.json, by which a server proves that it
-    // has the machine's SSH host key.
+    // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission needs the
+    // host key attestation in evidence.json.
     let reports_attestation = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
     if args.admission && !reports_attestation {
         return Err(unusable(
@@ -152,8 +151,8 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     Ok(())
 }
 
-/// The facts files for a server in service: those of provisioning mode without the invitation. That is the
-/// secret with which new machines join, and any client that may ask for facts could read it.
+/// The facts files for a server in service: those of provisioning mode without the invitation, because any client
+/// that may ask for facts could read it.
 fn own_facts(files: &str) -> Option<String> {
     let names: Vec<_> =
         files.split(':').filter(|name| !name.is_empty() && !name.ends_with("/invitation.json")).collect();

@@ -31,7 +31,7 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     text.join("\n") + "\n"
 }
 
-/// A line for each folder that was written, which says what it is for.
+/// A line for each directory that was written, which says what it is for.
 fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     let Site { description, files, dir, .. } = site;
 

@@ -1,11 +1,8 @@
 //! Compares what was observed in the network with the goal of a rotation's phase.
 //!
-//! A broker, instance or server is *behind* if it doesn't have the keys of the phase yet. What could not be
-//! observed is behind too, because ending the phase might lock it out. A server catches up when it is called
-//! back, and its new keys only count once it has served with them. Nothing here does I/O.
-//!
-//! A key that is `None` in the goal doesn't matter in this phase. The goal's `side` is "new", or "old" in a
-//! rollback. The survey's `why_incomplete` says why its list of servers may be incomplete.
+//! A broker, instance or server is *behind* if it doesn't have the keys of the phase yet. What could not be observed
+//! is behind too, because ending the phase might lock it out. A server catches up when it is reprovisioned, and its
+//! new keys only count once it has been in service with them. Nothing here does I/O.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -36,7 +33,7 @@ pub(super) struct Behind {
     pub kind: MemberKind,
     pub name: String,
     pub why: String,
-    /// Calling it back may help, and no call has been requested yet.
+    /// Reprovisioning may help, and has not been requested yet.
     #[serde(skip)]
     pub needs_reprovision: bool,
 }
@@ -168,7 +165,7 @@ fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     }
 }
 
-/// The servers that are behind. If the survey is incomplete, one more entry stands for those it has missed.
+/// The servers that are behind. If their list is incomplete, one more entry stands for those it has missed.
 pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> {
     if !goal.moves_servers {
         return Vec::new();
@@ -179,7 +176,7 @@ pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> 
         .filter_map(|host| server(goal, host).or_else(|| silent(reported, host)))
         .collect();
 
-    // Servers that wait in provisioning mode get the present signer and roots when their turn comes, but
+    // Servers that wait in provisioning mode get the present signing key and roots when their turn comes, but
     // they need the right token for that.
     if goal.token.is_some() {
         let mut waiting: BTreeSet<_> = reported.instances.iter().flat_map(|report| &report.waiting).collect();
@@ -229,8 +226,8 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
         Some(_) => lacks(goal, &host.keys),
     };
     let Some(lack) = lack else {
-        // The right keys only count once the server has served with them. An `Absent` server did so before it
-        // went silent.
+        // The right keys only count once the server has been in service with them. An `Absent` server did so before
+        // it went silent.
         if matches!(host.state, HostState::Serving | HostState::Absent) {
             return None;
         }
@@ -258,7 +255,7 @@ mod tests {
 
     #[test]
     fn only_confirmed_keys_count() {
-        // `None`: it is not behind. Otherwise, whether it is called.
+        // `None`: it is not behind. Otherwise, whether it is reprovisioned.
         for (state, signer, is_foreign, expected) in [
             ("serving", Some("new"), false, None),
             ("absent", Some("new"), false, None),

@@ -1,7 +1,7 @@
 //! Finds out from its TLS handshake which certificate and which CAs a running broker uses.
 //!
-//! A broker only reads its files when it starts, so they don't tell whether it has reached a phase of a
-//! rotation. The handshake accepts any certificate, to be judged afterwards, and no login is sent.
+//! A broker only reads its files when it starts, so they don't tell whether it has reached a phase of a rotation. The
+//! handshake accepts any certificate, to be judged afterwards, and no credentials are sent.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{TcpStream, ToSocketAddrs as _};

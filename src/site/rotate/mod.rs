@@ -8,9 +8,8 @@
 //! afterwards, and the next phase only begins if the rotation and the description (site.yaml) are still the ones
 //! that were observed.
 //!
-//! Of the phases, `Trust` adds the new CA beside the old one, `Switch` changes to its certificates or to the new
-//! provisioning.jwt, and `Retire` drops the old key. A server is *left behind* if `--force` has ended a phase
-//! without it. Later phases still reprovision such a server, but don't wait for it.
+//! A server is *left behind* if `--force` has ended a phase without it. Later phases still reprovision such a server,
+//! but don't wait for it.
 
 mod behind;
 mod broker;
@@ -161,7 +160,7 @@ impl RotateArgs {
         Site::open(&folder)
     }
 
-    /// The connection options, with the site's own login as the default.
+    /// The connection options, with the site's own credentials as the default.
     fn access_to(&self, site: &Site) -> AccessArgs {
         let mut access = self.access.clone();
         if access.config.is_none() {
@@ -172,7 +171,7 @@ impl RotateArgs {
 
     /// Prepares to observe the present phase. `None` if no rotation is under way.
     ///
-    /// The watch doesn't keep the folder locked, so the files can be installed while it waits.
+    /// The watch doesn't keep the directory locked, so the files can be installed while it waits.
     fn watch(&self) -> Result<Option<PhaseWatch>, SiteError> {
         let site = self.open()?;
         let Some(rotation) = Rotation::of(&site)? else { return Ok(None) };
@@ -200,7 +199,7 @@ impl RotateArgs {
                 )));
             }
 
-            // This releases the folder's lock, which `proceed` takes again.
+            // This releases the directory's lock, which `proceed` takes again.
             drop(site);
             return self.proceed(outcome);
         }
@@ -272,7 +271,7 @@ impl RotateArgs {
             return Ok(());
         }
 
-        // The folder was not locked during the wait, so the observation may be about another state.
+        // The directory was not locked during the wait, so the observation may be about another state.
         let mut site = self.open()?;
         let is_same_phase = Rotation::of(&site)?.as_ref() == Some(rotation);
         if !is_same_phase || site.description != watch.description {

@@ -1,7 +1,7 @@
 //! What a run of `rotate` has found and done, as text and as JSON.
 //!
-//! The command fills one [`Outcome`] as it goes. Each `show_` method sets the members for `--json` and adds
-//! the matching paragraphs of the text, so that the two agree.
+//! The command fills one [`Outcome`] as it goes. Each `show_` method sets the fields for `--json` and adds the
+//! matching paragraphs of the text, so that the two agree.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,7 @@ impl Outcome {
         self.left_behind = left;
     }
 
-    /// Groups instances and servers by their keys. An incomplete survey makes the command fail.
+    /// Groups instances and servers by their keys. An incomplete list makes the command fail.
     pub(crate) fn show_holders(&mut self, reported: ReportedKeys) {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for report in reported.instances {

@@ -1,10 +1,9 @@
-//! Asks the instances which keys they and the servers have, and has servers called back. `rotate` uses this
-//! to follow the replacement of a key.
+//! Asks the instances which keys they and the servers have, and to reprovision servers. `rotate` uses this to follow
+//! the replacement of a key.
 //!
-//! Every instance reports its own keys. One of them is *responsible* for calling servers back, and that one
-//! also lists the keys of the servers.
+//! Every instance reports its own keys. The one that reprovisions servers also lists the keys of the servers.
 //!
-//! Each use logs in again, because a rotation replaces our own files and restarts the brokers.
+//! Each use connects again, because a rotation replaces our own files and restarts the brokers.
 
 use std::time::Duration;
 
@@ -19,10 +18,10 @@ use crate::machine::system_context;
 
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
-/// How long the instance may take for a census.
+/// How long the instance may take for a fleet scan.
 const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
 
-/// Why a survey is incomplete, or a reprovision request has failed.
+/// Why the list of keys is incomplete, or a reprovision request has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InstancesError {
     #[error(transparent)]
@@ -49,9 +48,9 @@ pub(super) struct ReportedKeys {
     /// The instances that run but have not reported their keys, each with the reason.
     pub failed: Vec<(String, String)>,
     pub servers: Vec<HostKeys>,
-    /// Why the list of servers may be incomplete. `None` if it is complete.
+    /// `None` if the list of servers is complete.
     pub why_incomplete: Option<String>,
-    /// All running servers were asked to answer for this survey.
+    /// All running servers were asked to answer just before.
     pub is_after_scan: bool,
 }
 
@@ -61,7 +60,7 @@ impl ReportedKeys {
         Self::default().filled(access)
     }
 
-    /// Like [`Self::collect`], after a new census.
+    /// Like [`Self::collect`], after a new fleet scan.
     pub(crate) fn collect_after_scan(access: &AccessArgs) -> Self {
         Self { is_after_scan: true, ..Self::default() }.filled(access)
     }
@@ -99,8 +98,7 @@ impl ReportedKeys {
     async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), InstancesError> {
         let responsible = self.responsible()?;
         let name = responsible.instance.clone();
-        // It knows all servers once it has the records of the other instances and has taken a census, a ping
-        // to all running servers through its login `fleet`.
+        // It knows all servers once it has the records of the other instances and has taken a fleet scan.
         let is_complete = responsible.knows_all_hosts;
 
         let mut fields = RequestFields::new();

@@ -1,7 +1,7 @@
 //! Watches the running network until it has reached the goal of one phase in the replacement of a key.
 //!
-//! The watch has the servers that are behind called back, each at most once; brokers and instances need the
-//! operator. No server is called while one of those is behind, because it could be given the keys of another
+//! The watch has the servers that are behind reprovisioned, each at most once; brokers and instances need the
+//! operator. No server is reprovisioned while one of those is behind, because it could be given the keys of another
 //! phase, or be refused with those of this one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::site::rotation::{PhaseGoal, Rotation};
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
-/// What is needed to observe one phase. It is copied from the site, whose folder stays unlocked meanwhile.
+/// What is needed to observe one phase. It is copied from the site, whose directory stays unlocked meanwhile.
 pub(super) struct PhaseWatch {
     pub rotation: Rotation,
     pub goal: PhaseGoal,
@@ -37,7 +37,7 @@ pub(super) struct PhaseWatch {
 
 pub(super) struct Observation {
     pub behind: Vec<Behind>,
-    /// Servers that `--force` passed over in an earlier phase. They are still called, but not waited for.
+    /// Servers that `--force` passed over in an earlier phase. They are still reprovisioned, but not waited for.
     pub left_behind: Vec<Behind>,
     reported: ReportedKeys,
 }
@@ -56,7 +56,7 @@ impl PhaseWatch {
     pub(super) fn look(&self) -> Observation {
         let seen = self.judge(ReportedKeys::collect(&self.access));
 
-        // A census is costly, so it waits until nothing else is in the way.
+        // A fleet scan is costly, so it waits until nothing else is in the way.
         let may_end = seen.behind.is_empty() || self.is_forced;
         let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && may_end;
         if would_drop_a_key { self.judge(ReportedKeys::collect_after_scan(&self.access)) } else { seen }
@@ -107,7 +107,7 @@ impl PhaseWatch {
         own.chain(further).collect()
     }
 
-    /// Returns when none is behind, or when the time is over. Each server is called at most once.
+    /// Returns when none is behind, or when the time is over. Each server is reprovisioned at most once.
     pub(crate) fn catch_up(&self, timeout: Duration) -> Observation {
         let began = Instant::now();
         let mut reprovisioned = BTreeSet::new();

@@ -1,11 +1,11 @@
 //! What has to be observed in the running network before a phase of a key rotation may end.
 //!
-//! The goal is read from the site's folder, which has the keys of the phase already. `quartermaster rotate`
-//! compares it with what brokers, instances and servers really use.
+//! The goal is read from the site directory, which has the keys of the phase already. `quartermaster rotate` compares
+//! it with what brokers, instances and servers really use.
 //!
-//! A signer is replaced in one phase. The token, the secret in the servers' provisioning.jwt, takes `Switch`
-//! (both are accepted) and `Retire`. A CA takes `Trust` (both roots are trusted), `Reissue` (servers get new
-//! certificates), `Switch` (brokers and instances, the running provisioners, do) and `Retire`.
+//! A signing key is replaced in one phase. The provisioning token takes `Switch` (both are accepted) and `Retire`. A
+//! CA takes `Trust` (both roots are trusted), `Reissue` (servers get new certificates), `Switch` (brokers and
+//! instances do) and `Retire`.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ pub(crate) struct PhaseGoal {
     pub replaced_root: Option<String>,
     /// The root CA that must no longer be trusted.
     pub retired_root: Option<String>,
-    /// The signer of the instances' own certificate.
+    /// The CA that must have signed the instances' own certificate.
     pub login_signer: Option<String>,
     /// Brokers must accept the clients of `root`.
     pub brokers_verify: bool,
@@ -46,7 +46,7 @@ pub(crate) struct PhaseGoal {
     pub brokers_present: bool,
     /// The goal also holds for servers.
     pub moves_servers: bool,
-    /// The end of this phase may lock servers out, so each has to answer once more. A signer stays valid.
+    /// The end of this phase may lock servers out, so each has to answer once more. A signing key stays valid.
     pub needs_answers: bool,
     /// Servers must have been provisioned after this time, in Unix seconds. The provisioning.jwt that they
     /// showed earlier may have been replaced since.
@@ -104,13 +104,13 @@ impl Rotation {
     }
 }
 
-/// The fingerprint of the signer in the site's folder.
+/// The fingerprint of the signing key in the site directory.
 fn signer(site: &Site) -> Result<String, SiteError> {
     let found = if site.description.uses_tokens() {
         let claims = parse_client(site.files.read("provisioner/signer.jwt")?.trim()).ok();
         claims.and_then(|claims| claims.standard.public_key).as_deref().map(key_fingerprint)
     } else {
-        // A signer is recognised by the certificates that it signs, so this signs one as a sample.
+        // A CA is recognised by the certificates that it signs, so this signs one as a sample.
         let chain = site.files.read("provisioner/signer.pem")?;
         let authority = Authority::from_pem(&chain, &site.files.read("provisioner/signer.key")?)?;
         let terms = certificate_terms(site.description.validity)?;

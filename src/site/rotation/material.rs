@@ -3,9 +3,6 @@
 //! While a rotation lasts, the site keeps a copy of both *sides*, the old key and the new one. Each phase
 //! copies from the side that the rotation moves to, so a rollback uses the same code. All changes are only
 //! staged. The key of a root never leaves `offline/`, and nothing moves to a root whose key is missing.
-//!
-//! A CA moves in the phases `Trust` (both roots are trusted), `Reissue` (the signer changes), `Switch` (the
-//! site's own logins change) and `Retire` (the other root is dropped).
 
 use quartermaster_common::clock;
 use quartermaster_proto::choria::authority::Authority;
@@ -24,12 +21,12 @@ fn kept(key_set: KeySide, name: &str) -> String {
     format!(".site/rotation-{key_set}-{name}")
 }
 
-/// The key of a root never leaves `offline/`, the folder that the operator keeps off this machine.
+/// The key of a root never leaves `offline/`, the directory that the operator keeps off this machine.
 fn root_key_file(key_set: KeySide) -> String {
     format!("offline/ca-{key_set}.key")
 }
 
-/// The signer's key, and its token or certificate.
+/// The signing key, and its token or certificate.
 const fn signer_files(site: &Site) -> [&'static str; 2] {
     if site.description.uses_tokens() { ["signer.seed", "signer.jwt"] } else { ["signer.key", "signer.pem"] }
 }
@@ -56,7 +53,7 @@ pub(super) fn previous_token(
     site.files.read(&kept(rotation.target().other(), "token")).map(Some)
 }
 
-/// Whether a rotation of the CA has moved the signer to another root than this one.
+/// Whether a rotation of the CA has moved the intermediate CA to another root than this one.
 pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<bool, SiteError> {
     if !files.has(&kept(KeySide::New, "ca.pem")) {
         return Ok(false);
@@ -154,7 +151,7 @@ fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
     Ok(())
 }
 
-/// Refuses a rollback to an expired signer: servers that return for new credentials would get none.
+/// Refuses a rollback to an expired signing key: servers that return for new credentials would get none.
 pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
     let [_, credential] = signer_files(site);
     let Some(text) = site.files.get(&kept(KeySide::Old, credential))? else { return Ok(()) };
@@ -257,7 +254,7 @@ fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteErro
     )))
 }
 
-/// Makes this root the one that signs the site's logins.
+/// Makes this root the one that signs the site's own certificates.
 fn install_authority(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
     let key = root_key(site, key_set)?;
     let root = root(site, key_set)?;
@@ -267,10 +264,10 @@ fn install_authority(site: &mut Site, key_set: KeySide) -> Result<(), SiteError>
     Ok(())
 }
 
-/// Removes the logins with certificates, so that the commit makes them again. They get new keys, because the
-/// old ones may have leaked too.
+/// Removes the site's own certificates, so that the commit makes them again. They get new keys, because the old ones
+/// may have leaked too.
 fn discard_certificates(site: &mut Site) {
-    // The keys that encrypt the commands of operators lie beside their logins, and are made again too.
+    // The keys that encrypt the commands of operators lie beside their credentials, and are made again too.
     if site.description.certificates {
         site.history.control_keys.clear();
     }

@@ -52,7 +52,7 @@ impl fmt::Display for KeyKind {
 pub(crate) enum Phase {
     /// The new CA becomes trusted beside the old one.
     Trust,
-    /// Servers get credentials from the new signer.
+    /// Servers get credentials from the new signing key.
     Reissue,
     /// The site's own certificates come from the new CA, or servers get the new provisioning.jwt.
     Switch,
@@ -94,7 +94,7 @@ pub(crate) struct Rotation {
     pub is_rollback: bool,
     /// When the phase began, in Unix seconds.
     since: i64,
-    /// Which of the two root CAs has signed the certificates in the site's folder at present.
+    /// Which of the two root CAs has signed the certificates in the site directory at present.
     #[serde(rename = "logins")]
     own_certificates: KeySide,
     /// The servers that `--force` has passed over. Later phases don't wait for them.
@@ -169,7 +169,7 @@ impl Rotation {
         left_behind: impl Iterator<Item = String>,
     ) -> Result<Option<Self>, SiteError> {
         let phase = match (self.kind, self.phase) {
-            // A signer's rotation has only the phase `Reissue`, because the root above it stays trusted.
+            // The rotation of a signing key has only the phase `Reissue`, because the root above it stays trusted.
             (KeyKind::Signer, _) | (_, Phase::Retire) => {
                 material::discard(site, self)?;
                 StoredState::write(site, None)?;

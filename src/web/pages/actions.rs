@@ -1,7 +1,8 @@
-//! Renders the buttons of the verbs, and their forms.
+//! Renders the buttons of the operations, and their forms.
 //!
 //! Each action has a form of its own, so Enter in a field can only submit that field's action. A button that depends
-//! on the state is a live part, whose ID is the name of its verb. Its form is not, because it has the CSRF token.
+//! on the state is a live part, whose ID is the name of its operation. Its form is not, because it has the CSRF
+//! token.
 
 use maud::{Markup, html};
 use quartermaster_common::page::Text;
@@ -10,7 +11,7 @@ use super::{Part, csrf, part};
 use crate::api::{Button, ButtonPlace, OPERATIONS};
 use crate::web::sessions::LoginSession;
 
-/// The names of the verbs whose buttons are in these places, with the buttons.
+/// The names of the operations whose buttons are in these places, with the buttons.
 pub(super) fn offered(is_here: impl Fn(ButtonPlace) -> bool) -> impl Iterator<Item = (&'static str, Button)> {
     let all = OPERATIONS.iter().filter_map(|operation| Some((operation.name, operation.button?)));
     all.filter(move |(_, button)| is_here(button.place))
@@ -21,12 +22,12 @@ pub(super) fn form(session: &LoginSession, inputs: &Markup) -> Markup {
     html! { form.action action="/change" method="post" { (csrf(session)) (inputs) } }
 }
 
-/// The form around the live part of a verb.
+/// The form around the live part of an operation.
 pub(super) fn live_form(session: &LoginSession, operation: &str, parts: &[Part]) -> Markup {
     form(session, &html! { div id=(operation) { (part(parts, operation)) } })
 }
 
-/// The button of a verb that concerns the instance, with a field for the reason if it needs one.
+/// The button of an operation that concerns the instance, with a field for the reason if it needs one.
 pub(super) fn instance_button(operation: &str, button: Button) -> Markup {
     html! {
         @if button.needs_reason { (reason_field(&format!("reason to {operation}"))) }
@@ -34,7 +35,8 @@ pub(super) fn instance_button(operation: &str, button: Button) -> Markup {
     }
 }
 
-/// The button of a verb that concerns one server. If the verb needs a reason, the confirmation page asks for it.
+/// The button of an operation that concerns one server. If the operation needs a reason, the confirmation page asks
+/// for it.
 pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Markup {
     // Reprovisioning has a confirmation of its own, with the result of the preflight check.
     let is_reprovision = matches!(button.place, ButtonPlace::InService { .. });

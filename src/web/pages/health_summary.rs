@@ -1,7 +1,7 @@
 //! Renders the banner at the top of every page, and the table of what needs attention.
 //!
-//! The banner shows the verdict, whose findings are sorted with the root cause first. Its *mark* is `Bad`,
-//! `Unproven` or `Good`, in ascending order. A finding that is only a note is never a root cause.
+//! The banner shows the health summary, whose problems are sorted with the root cause first. A problem that is only a
+//! note is never a root cause.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{FailureReason, shown_cause};
@@ -29,7 +29,7 @@ pub(super) fn health_summary(data: &PageData) -> HealthSummary {
     })
 }
 
-/// The verdict with its root cause. All other messages are folded.
+/// The health summary with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     let health_summary = health_summary(data);
     // Old figures can't prove that all is well.
@@ -84,7 +84,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 }
 
 fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Markup {
-    // The table of failures has their example and their remedy.
+    // The table of failures has their example and their fix.
     if root.kind == ProblemKind::Failing && !data.overview.problems.is_empty() {
         return Markup::default();
     }

@@ -2,8 +2,6 @@
 //!
 //! The page has a fixed frame with its forms, and parts, which are sent again when they change. By its
 //! `data-key`, the page's script keeps a `details` element open or closed across such updates.
-//!
-//! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance.
 
 use std::collections::BTreeMap;
 

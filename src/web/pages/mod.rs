@@ -39,7 +39,6 @@ pub(super) use self::runbook::runbooks;
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 
-/// The current page in the navigation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PageKind {
     Fleet,
@@ -66,7 +65,6 @@ impl PageKind {
 
 /// What surrounds the content of every page.
 pub(super) struct Shell<'a> {
-    /// The current page in the navigation.
     pub place: PageKind,
     /// The title; empty for the fleet's page.
     pub title: &'a str,
@@ -77,7 +75,6 @@ pub(super) struct Shell<'a> {
 }
 
 impl Shell<'_> {
-    /// Renders the whole page with this content.
     pub(super) fn page(&self, parts: &[Part], content: &Markup) -> Markup {
         let title = match (self.data, self.title) {
             (Some(data), "") => title(data),

@@ -1,4 +1,4 @@
-//! Renders the results of rehearsals: for all servers (`/outdated`), and the parts that other pages show too.
+//! Renders the results of preflight checks: for all servers (`/outdated`), and the parts that other pages show too.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult};

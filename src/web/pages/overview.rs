@@ -130,7 +130,7 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
 /// The badge in the header, and the instance's role in its cluster.
 fn state(data: &PageData) -> Markup {
     let (class, word) = badge(&data.status);
-    // The verdict is about all servers and instances. If it finds a fault, the badge must not look good.
+    // The health summary is about all servers and instances. If it finds a fault, the badge must not look good.
     let class = if class == "good" && health_summary(data).is_bad { "warn" } else { class };
 
     html! {
@@ -150,7 +150,6 @@ fn state(data: &PageData) -> Markup {
     }
 }
 
-/// A link to the page of a host.
 pub(crate) fn host_link(name: &str) -> Markup {
     html! { a.host href={ "/hosts/" (in_url(name)) } { (Text(name)) } }
 }
@@ -226,7 +225,7 @@ fn states(data: &PageData) -> Markup {
     }
 }
 
-/// The limit of staging, and when credentials expire.
+/// The canary limit, and when credentials expire.
 fn tracker(view: &TrackerView) -> Markup {
     let credentials = &view.credentials;
     let figures = [

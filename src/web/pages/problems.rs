@@ -1,7 +1,7 @@
 //! Renders what a server's page begins with: its problems, the conditions for its renewal, and what to do.
 //!
-//! One fault often appears in several places of a report: as a failure, in the rehearsal, as a condition, and as
-//! the reason why the server is not renewed. The page has it once.
+//! One fault often appears in several places of a report: as a failure, in the preflight check, as a condition, and
+//! as the reason why the server is not renewed. The page has it once.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{
@@ -100,7 +100,7 @@ impl Problems {
     }
 }
 
-/// The last rehearsal and the conditions, without what `problems` have said.
+/// The last preflight check and the conditions, without what `problems` have said.
 pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
     let Some(preflight) = &report.preflight else { return Markup::default() };
     let detail = detail_for(preflight, &report.host);

@@ -1,4 +1,4 @@
-//! Renders the answer to the button *Reprovision*: the rehearsal, and a confirmation or the refusal.
+//! Renders the answer to the button *Reprovision*: the preflight check, and a confirmation or the refusal.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{PreflightGroup, detail_for};

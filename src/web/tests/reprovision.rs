@@ -33,7 +33,7 @@ impl Session {
     }
 }
 
-/// The input with which the form on this page confirms the rehearsal.
+/// The input with which the form on this page confirms the preflight check.
 fn confirmation(page: &Answer) -> Option<String> {
     let (_, rest) = page.body.split_once("name=\"confirmed\" value=\"")?;
     Some(format!("confirmed={}", rest.split('"').next()?))

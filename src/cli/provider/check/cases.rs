@@ -1,12 +1,8 @@
 //! The test cases: those for every provider, and those for the protocol extensions that it declares.
 //!
-//! Each case starts a fresh process. Most of them ask for an action that doesn't exist, so they change
-//! nothing. Orchard is the program from which the protocol comes; it tolerates less than Quartermaster, so
-//! what would break it has a verdict of its own.
-//!
-//! `MinorDeviation` is a minor deviation, and `Violation` a violation of the protocol that doesn't affect Orchard.
-//! `setup.described()` starts a process and reads its schema; `setup.ready()` also configures it.
-//! `setup.hello` has the extensions that both sides support, and is `None` for a provider that declares none.
+//! Each case starts a fresh process. Most of them ask for an action that doesn't exist, so they change nothing.
+//! Orchard is the program from which the protocol comes; it tolerates less than Quartermaster, so what would break it
+//! has an outcome of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,8 +46,7 @@ pub(crate) async fn describe(
     Ok((Arc::new(read.value), tolerated(&read.warnings, odd)))
 }
 
-/// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect
-/// Orchard.
+/// The outcome for an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect Orchard.
 pub(crate) fn refused(error: &ProviderError, why: String) -> CaseOutcome {
     let is_bad_schema = error.host_code() == Some(HostCode::BadSchema);
     let only_ours =
@@ -59,14 +54,14 @@ pub(crate) fn refused(error: &ProviderError, why: String) -> CaseOutcome {
     if only_ours { CaseOutcome::Violation(why) } else { CaseOutcome::StopsOrchard(why) }
 }
 
-/// Reads a `SchemaFault`, which a [`ProviderError`] keeps only as a line of its detail: the dotted path of a
-/// member, a colon and a message.
+/// Reads a `SchemaFault`, which a [`ProviderError`] keeps only as a line of its detail: the dotted path of a field, a
+/// colon and a message.
 fn is_in_extension(fault: &str) -> bool {
     let place = fault.split(':').next().unwrap_or_default();
     place.split('.').any(|member| member.starts_with("x_"))
 }
 
-/// The verdict on what this host tolerates: warnings and other remarks.
+/// The outcome for what this host tolerates: warnings and other remarks.
 pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> CaseOutcome {
     let mut all: Vec<String> = Vec::new();
     for text in warnings.iter().map(ToString::to_string).chain(remarks) {
@@ -146,7 +141,7 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, outcome:
     }
 }
 
-/// The verdict on a response that should be an error with this code.
+/// The outcome for a response that should be an error with this code.
 fn judge_error_code(body: Body, expected: &ErrorCode) -> CaseResult {
     match body {
         Body::Error(error) if error.code == *expected => Ok(CaseOutcome::Good),
@@ -275,7 +270,7 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
     let is_refusal =
         |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
 
-    // Try without `undo` first, to tell whether that member is the cause of a refusal.
+    // Try without `undo` first, to tell whether that field is the cause of a refusal.
     let mut process = setup.ready().await?;
     let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.timeout).await?);
 

@@ -52,7 +52,6 @@ pub struct ProviderCheckArgs {
     pub json: bool,
 }
 
-/// The parameters of all test cases.
 pub(super) struct CheckSetup {
     pub launch: Launch,
     pub orphans: Orphans,
@@ -60,7 +59,6 @@ pub(super) struct CheckSetup {
     pub config: Members,
     /// The agreed protocol extensions; `None` if the provider declares none.
     pub hello: Option<HostHello>,
-    /// The timeout of each response.
     pub timeout: Duration,
     pub tries: Tries,
 }
@@ -200,7 +198,6 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "verdict", content = "why")]
 pub(super) enum CaseOutcome {
-    /// The provider behaves as expected.
     Good,
     /// The provider works, but deviates from the protocol in a minor way.
     #[serde(rename = "odd")]
@@ -232,19 +229,17 @@ impl From<ProcessError> for CaseOutcome {
     }
 }
 
-/// The verdict on a test case. An `Err` ended it early.
+/// An `Err` has ended the test case early.
 pub(super) type CaseResult = Result<CaseOutcome, CaseOutcome>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct TestCase {
     pub case: &'static str,
-    /// The expected behaviour.
     pub expected: &'static str,
     #[serde(flatten)]
     pub outcome: CaseOutcome,
 }
 
-/// The results of all test cases.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(super) struct CheckReport {
     pub program: String,

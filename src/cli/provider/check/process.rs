@@ -51,7 +51,6 @@ struct ProcessOutput {
     last_stderr: Vec<u8>,
 }
 
-/// How the process has ended.
 pub(crate) enum TestedExit {
     Success,
     /// With a description, such as "exited with status 3".

@@ -1,8 +1,8 @@
 //! Renders the manual (`/docs/…`), and turns references to it in messages into links.
 //!
-//! Messages refer to the manual like `see docs/renewal.md`. Pages render every message with this
-//! module's [`with_code`], [`remedy`] or [`with_links`]. Only a page that is built in becomes a link, so text from a
-//! server or a helper cannot link to anything else.
+//! Messages refer to the manual like `see docs/renewal.md`. Pages render every message with this module's
+//! [`with_code`], [`fix`] or [`with_links`]. Only a page that is built in becomes a link, so text from a server or a
+//! helper cannot link to anything else.
 
 mod files;
 mod markdown;
