@@ -32,7 +32,7 @@ use quartermaster_common::config::{FaultKind, Faults, Severity};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::telemetry::LogTarget;
-use quartermaster_common::text::chain;
+use quartermaster_common::text::{chain, counted};
 
 use self::service::InstalledService;
 use crate::account::user_name;
@@ -383,14 +383,11 @@ impl ConfigReport {
 }
 
 fn problem_count(faults: &Faults) -> String {
-    let count = |number: usize, word: &str| match number {
-        1 => format!("1 {word}"),
-        _ => format!("{number} {word}s"),
-    };
-
     match (faults.errors().count(), faults.warnings().count()) {
         (0, 0) => "No problems found".to_owned(),
-        (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
+        (errors, warnings) => {
+            format!("{}, {}", counted(errors, "error", "errors"), counted(warnings, "warning", "warnings"))
+        }
     }
 }
 

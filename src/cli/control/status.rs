@@ -10,6 +10,7 @@ use quartermaster_common::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_common::clock::{now, rfc3339};
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
+use quartermaster_common::text::counted;
 
 use super::health_summary::{JudgedSite, sites};
 use super::show::{each, problems, readable, span};
@@ -305,11 +306,7 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
     }
 
     for group in &overview.failures {
-        let servers = if group.hosts == 1 {
-            "1 server is failing".to_owned()
-        } else {
-            format!("{} servers are failing", group.hosts)
-        };
+        let servers = counted(group.hosts, "server is failing", "servers are failing");
         let error = group.example.failure.as_ref().map(|failure| failure.error.as_str());
         lines.push(format!(
             "{servers} with cause `{}`, first seen {} ago, for example {}: {}",

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_actors::model::KeySet;
 use quartermaster_common::telemetry::plain_text;
+use quartermaster_common::text::counted;
 use serde::Serialize;
 
 use super::behind::{Behind, MemberKind};
@@ -150,13 +151,11 @@ fn groups(behind: &[Behind], max_names: usize) -> String {
 }
 
 fn count(kind: MemberKind, number: usize) -> String {
-    let noun = match kind {
-        MemberKind::Broker => "broker",
-        MemberKind::Instance => "instance",
-        MemberKind::Server => "server",
-    };
-    let ending = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{ending}")
+    match kind {
+        MemberKind::Broker => counted(number, "broker", "brokers"),
+        MemberKind::Instance => counted(number, "instance", "instances"),
+        MemberKind::Server => counted(number, "server", "servers"),
+    }
 }
 
 fn list(names: &[String], max_names: usize) -> String {

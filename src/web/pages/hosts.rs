@@ -10,6 +10,7 @@ use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecor
 use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::page::{Text, clock, count, short_span, span};
+use quartermaster_common::text::counted;
 
 use super::actions::{form, host_button, live_form, offered, reason_field};
 use super::chart::share_of_bar;
@@ -342,7 +343,7 @@ fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool, has_
             summary {
                 (ending)
                 @if error.contains(last.as_str()) {
-                    ", " (stderr.len()) @if stderr.len() == 1 { " line" } @else { " lines" } " on stderr"
+                    ", " (counted(stderr.len(), "line", "lines")) " on stderr"
                 } @else {
                     " " code.last { (Text(last)) }
                 }
