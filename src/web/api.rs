@@ -166,7 +166,7 @@ fn openapi() -> Value {
     })
 }
 
-/// The OpenAPI operation for one route of an operation.
+/// The entry of one route in the OpenAPI document.
 fn openapi_operation(operation: &Operation, route: &str) -> Value {
     let is_change = operation.kind == EndpointKind::Command;
 

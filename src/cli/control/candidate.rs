@@ -35,7 +35,7 @@ const PROVIDER_NEEDS_CONFIG: &str = "the new helper failed for every server. Lik
     `helper` to its command without a wrapper, set `helper_protocol: provider`, and repeat this command with \
     `--config COPY`";
 
-/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their operation.
+/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their verb.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CandidateError {
     #[error("{needs} the provisioner's configuration file: pass it with --config")]
