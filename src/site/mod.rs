@@ -2,7 +2,7 @@
 //! `init`, `site` and `rotate` all write it through this module.
 //!
 //! [`Site::open`] reads the directory, a command changes the `Site` in memory, and [`Site::commit`] makes the files
-//! match. Keys and credentials are generated once (`logins`). All other files are generated each time (`texts`),
+//! match. Keys and credentials are generated once (`credentials`). All other files are generated each time (`texts`),
 //! and merged with the operator's edits (`merge`). `files` writes all changes or none.
 //!
 //! `applied` is the description that the files on disk follow, and `description` the one that they will follow
@@ -14,6 +14,7 @@ mod callers;
 mod changes;
 mod command;
 mod comments;
+mod credentials;
 mod description;
 mod files;
 pub(crate) mod fuzzing;
@@ -21,7 +22,6 @@ pub(crate) mod init;
 pub(crate) mod install;
 mod keys;
 mod layout;
-mod logins;
 mod merge;
 mod migrate;
 mod operators;
@@ -49,10 +49,10 @@ use quartermaster_proto::choria::trust::ChainRefusal;
 use zeroize::Zeroizing;
 
 pub(crate) use self::command::{SiteArgs, run};
+pub(crate) use self::credentials::{CredentialKind, IMAGE_TOKEN};
 pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
 pub(crate) use self::files::Files;
 use self::files::unusable;
-pub(crate) use self::logins::{IMAGE_TOKEN, LoginKind};
 use self::merge::ConflictArgs;
 pub(crate) use self::report::Report;
 pub(crate) use self::state::Shared;
@@ -62,7 +62,6 @@ use crate::config::INITIALISED_FILE;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SiteError {
-    /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
     /// The change would do harm, or needs a decision.
@@ -197,9 +196,9 @@ fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<Str
     })
 }
 
-/// A site in memory: what its folder has, and the change that a command is making.
+/// A site in memory: what its directory has, and the change that a command is making.
 pub(crate) struct Site {
-    /// The absolute path of the folder.
+    /// The absolute path of the directory.
     pub dir: PathBuf,
     /// The description that the files will follow after the commit.
     pub description: Description,
@@ -225,7 +224,6 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// A site without files.
     pub(crate) fn new(args: &FolderArgs, description: Description) -> Result<Self, SiteError> {
         let dir = args.absolute_dir()?;
         Ok(Self {
@@ -245,8 +243,8 @@ impl Site {
         })
     }
 
-    /// Locks the folder and reads it. If an earlier release wrote it without a description, one is worked out
-    /// from its files (`adopt`), and written with the next commit.
+    /// Locks the directory and reads it. If an earlier release wrote it without a description, one is worked out from
+    /// its files (`adopt`), and written with the next commit.
     pub(crate) fn open(args: &FolderArgs) -> Result<Self, SiteError> {
         let mut site = Self::new(args, Description::default())?;
         // If permissions keep this user out, say how to get access before anything else fails.
@@ -300,7 +298,7 @@ impl Site {
 
     /// Whether this file is missing and was asked for.
     fn is_wanted(&self, name: &str) -> bool {
-        // The signer signs the credentials of all servers, so naming its folder is not enough to replace it.
+        // This key signs the credentials of all servers, so naming its directory is not enough to replace it.
         let is_signer = name.starts_with("provisioner/signer.");
         let covers = |path: &PathBuf| {
             Path::new(name).starts_with(path) && !(is_signer && path == Path::new("provisioner"))

@@ -1,9 +1,9 @@
-//! `init --renew`: new tokens and certificates for the keys in a site's folder.
+//! `init --renew`: new tokens and certificates for the keys in a site directory.
 //!
-//! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs
-//! no description (site.yaml), and also works on a part of the folder.
+//! The keys stay the same, and only what the given issuer or CA has signed before is signed again. It needs no
+//! description (site.yaml), and also works on a part of the directory.
 //!
-//! The folder is locked meanwhile, and all renewed logins are written in one commit. So if one of them is
+//! The directory is locked meanwhile, and all renewed credentials are written in one commit. So if one of them is
 //! refused, none is replaced.
 
 use std::path::Path;
@@ -20,17 +20,17 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{VerifyKey, parse_client, parse_server, verify_server};
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 
+use super::credentials::has_signed;
 use super::files::{read, read_lossy, unusable};
 use super::keys::{self, SIGNER_NAME, certificate_terms, token_terms};
-use super::logins::has_signed;
 use super::merge::{join, settings};
 use super::rotation::has_moved_signer;
 use super::state::StoredSite;
 use super::verify::require_accepted;
-use super::{Description, Files, FolderArgs, LoginKind, Site, SiteError};
+use super::{CredentialKind, Description, Files, FolderArgs, Site, SiteError};
 use crate::account::how_to_read;
 
-/// Renews all logins in the folder, and returns the text for the user.
+/// Renews all credentials in the directory, and returns the text for the user.
 pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {
     let dir = args.absolute_dir()?;
     // `how_to_read` only returns advice if permissions keep this user from reading the file.
@@ -45,7 +45,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     };
 
     let (found, missing): (Vec<_>, Vec<_>) =
-        login_files(&description, &files).into_iter().partition(|name| files.has(name));
+        credential_files(&description, &files).into_iter().partition(|name| files.has(name));
     if found.is_empty() {
         return Err(unusable(
             &args.dir,
@@ -74,8 +74,8 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         }
 
         let (authority, _) = args.load_authority(&files)?;
-        // The signer is the intermediate CA for servers. While the root is being replaced, the signer moves
-        // to the other root before `authority` does.
+        // While the root is being replaced, the intermediate CA for servers moves to the other root before
+        // `authority` does.
         if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
             skipped.push(format!(
                 "{name}: a CA rotation is in progress, and the other root CA has signed this \
@@ -131,7 +131,7 @@ fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> 
     join(report)
 }
 
-/// Guesses from the files of a folder without a description which logins it should have.
+/// Guesses from the files of a directory without a description which credentials it should have.
 fn guess(files: &Files) -> Result<Description, SiteError> {
     let uses_vault = files.has("vault/setup.sh") || files.has("provisioner/vault.token");
     let mut description = Description {
@@ -144,26 +144,26 @@ fn guess(files: &Files) -> Result<Description, SiteError> {
         ..Description::default()
     };
 
-    let login = files
+    let choria_cfg = files
         .get("provisioner/choria.cfg")?
         .or(files.get("client/client.conf").ok().flatten())
         .unwrap_or_default();
 
-    let brokers = settings::value(&login, "plugin.choria.middleware_hosts").unwrap_or_default();
-    // Without a valid list, only the brokers in the folder are known.
+    let brokers = settings::value(&choria_cfg, "plugin.choria.middleware_hosts").unwrap_or_default();
+    // Without a valid list, only the brokers in the directory are known.
     drop(description.set("brokers", brokers));
     Ok(description)
 }
 
-/// The tokens and certificates that the description names, and those of any other broker in the folder.
-fn login_files(description: &Description, files: &Files) -> Vec<String> {
+/// The tokens and certificates that the description names, and those of any other broker in the directory.
+fn credential_files(description: &Description, files: &Files) -> Vec<String> {
     let mut names = Vec::new();
-    for login in description.logins() {
+    for credential in description.credentials() {
         if description.uses_tokens() {
-            names.push(format!("{}.jwt", login.stem));
+            names.push(format!("{}.jwt", credential.stem));
         }
-        if description.certificates || login.kind == LoginKind::Broker {
-            names.push(format!("{}.pem", login.stem));
+        if description.certificates || credential.kind == CredentialKind::Broker {
+            names.push(format!("{}.pem", credential.stem));
         }
     }
 
@@ -177,11 +177,11 @@ fn login_files(description: &Description, files: &Files) -> Vec<String> {
     names
 }
 
-/// When each login expires.
+/// When each credential expires.
 pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
         vec!["Credentials expire at these times; renew them with `quartermaster init --renew`:".to_owned()];
-    for name in login_files(&site.applied, &site.files) {
+    for name in credential_files(&site.applied, &site.files) {
         let end = match site.files.get(&name)? {
             Some(text) => expiry(&text).map_or_else(|| "unknown".to_owned(), clock::rfc3339),
             None => "not in this directory".to_owned(),

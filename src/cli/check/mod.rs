@@ -32,7 +32,7 @@ use quartermaster_common::config::{FaultKind, Faults, Severity};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::telemetry::LogTarget;
-use quartermaster_common::text::chain;
+use quartermaster_common::text::{chain, counted};
 
 use self::service::InstalledService;
 use crate::account::user_name;
@@ -162,7 +162,7 @@ const fn exit_for(ok: bool) -> Exit {
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = machine::system_context();
 
-    // The files that `init` wrote into this folder are run by the current user, not by the service.
+    // The files that `init` wrote into this directory are run by the current user, not by the service.
     // `is_checked_here` chooses between them and the service's files.
     if args.config.is_none()
         && args.user.is_none()
@@ -277,11 +277,11 @@ fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: 
     }
 }
 
-/// Tests the login to the broker.
+/// Tests the connection to the broker.
 fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
-        Ok((report, findings)) => {
-            report_findings(findings, faults);
+        Ok((report, problems)) => {
+            report_connection_problems(problems, faults);
             for problem in crate::daemon::unsupported_peers(config) {
                 faults.error("cluster", problem.text, &problem.fix);
             }
@@ -307,8 +307,8 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
     for check in network_checks(config) {
         let name = check.name;
         match check.result {
-            Ok((report, findings)) => {
-                report_findings(findings, faults);
+            Ok((report, problems)) => {
+                report_connection_problems(problems, faults);
                 tested.push(format!("network {name}: connected to {} ({})", report.broker, report.name));
             }
             Err(ConnectError { key, what, help }) => {
@@ -323,14 +323,14 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
 }
 
 /// Reports what is wrong with connections that are up.
-fn report_findings(findings: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
-    for (login, finding) in findings {
-        // The login for provisioning has no section of its name, because it comes from choria.cfg.
-        let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
+fn report_connection_problems(problems: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
+    for (connection, problem) in problems {
+        // The provisioning connection has no section of its name, because it comes from choria.cfg.
+        let key = if connection == "provisioning" { "plugin.choria.middleware_hosts" } else { connection };
         // The broker refuses a subscription that the daemon can't work without.
-        let is_unusable = finding.kind == ProblemKind::Subscription && finding.level == ProblemLevel::Bad;
+        let is_unusable = problem.kind == ProblemKind::Subscription && problem.level == ProblemLevel::Bad;
         let severity = if is_unusable { Severity::Error } else { Severity::Warning };
-        faults.about(severity, key, finding.text, &finding.fix);
+        faults.about(severity, key, problem.text, &problem.fix);
     }
 }
 
@@ -383,14 +383,11 @@ impl ConfigReport {
 }
 
 fn problem_count(faults: &Faults) -> String {
-    let count = |number: usize, word: &str| match number {
-        1 => format!("1 {word}"),
-        _ => format!("{number} {word}s"),
-    };
-
     match (faults.errors().count(), faults.warnings().count()) {
         (0, 0) => "No problems found".to_owned(),
-        (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
+        (errors, warnings) => {
+            format!("{}, {}", counted(errors, "error", "errors"), counted(warnings, "warning", "warnings"))
+        }
     }
 }
 

@@ -1,16 +1,17 @@
 //! What a run of `rotate` has found and done, as text and as JSON.
 //!
-//! The command fills one [`Outcome`] as it goes. Each `show_` method sets the members for `--json` and adds
-//! the matching paragraphs of the text, so that the two agree.
+//! The command fills one [`Outcome`] as it goes. Each `show_` method sets the fields for `--json` and adds the
+//! matching paragraphs of the text, so that the two agree.
 
 use std::collections::BTreeMap;
 
 use quartermaster_actors::model::KeySet;
 use quartermaster_common::telemetry::plain_text;
+use quartermaster_common::text::counted;
 use serde::Serialize;
 
 use super::behind::{Behind, MemberKind};
-use super::survey::Survey;
+use super::reported::ReportedKeys;
 use crate::site::rotation::{KeyKind, Phase, Rotation};
 
 /// The maximum number of names in a group of the text. Members that are left behind are all named.
@@ -87,13 +88,13 @@ impl Outcome {
         self.left_behind = left;
     }
 
-    /// Groups instances and servers by their keys. An incomplete survey makes the command fail.
-    pub(crate) fn show_holders(&mut self, survey: Survey) {
+    /// Groups instances and servers by their keys. An incomplete list makes the command fail.
+    pub(crate) fn show_holders(&mut self, reported: ReportedKeys) {
         let mut found = BTreeMap::<_, Vec<_>>::new();
-        for report in survey.instances {
+        for report in reported.instances {
             found.entry((MemberKind::Instance, report.own.keys, None)).or_default().push(report.instance);
         }
-        for host in survey.servers {
+        for host in reported.servers {
             found
                 .entry((MemberKind::Server, host.keys, Some(host.state.name())))
                 .or_default()
@@ -106,10 +107,10 @@ impl Outcome {
             self.holders.push(group);
         }
 
-        let failures = survey.failed.into_iter().map(|(name, why)| format!("{name}: {why}"));
-        for gap in failures.chain(survey.gap) {
+        let failures = reported.failed.into_iter().map(|(name, why)| format!("{name}: {why}"));
+        for why in failures.chain(reported.why_incomplete) {
             self.ok = false;
-            self.say(format!("The list is incomplete: {}", plain_text(&gap, false)));
+            self.say(format!("The list is incomplete: {}", plain_text(&why, false)));
         }
     }
 
@@ -150,13 +151,11 @@ fn groups(behind: &[Behind], max_names: usize) -> String {
 }
 
 fn count(kind: MemberKind, number: usize) -> String {
-    let noun = match kind {
-        MemberKind::Broker => "broker",
-        MemberKind::Instance => "instance",
-        MemberKind::Server => "server",
-    };
-    let ending = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{ending}")
+    match kind {
+        MemberKind::Broker => counted(number, "broker", "brokers"),
+        MemberKind::Instance => counted(number, "instance", "instances"),
+        MemberKind::Server => counted(number, "server", "servers"),
+    }
 }
 
 fn list(names: &[String], max_names: usize) -> String {

@@ -1,9 +1,7 @@
 //! Reads and shows the basic types of values in the YAML configuration.
 //!
-//! `KIND` is a type's name in the reference of all keys, and is empty for a section. `read` returns `None` if
-//! the default applies. It reports problems to `Faults`, which also keeps the position of each key, and a
-//! copy of the file to quote from. A secret is hidden in that copy before its value is checked, so that no
-//! report quotes it.
+//! `Faults` keeps a copy of the file to quote from. A secret is hidden in that copy before its value is checked, so
+//! that no report quotes it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -90,15 +88,19 @@ impl SettingType for String {
     }
 
     fn show(&self) -> Json {
-        without_login(self).into()
+        without_credentials(self).into()
     }
 }
 
 /// Removes the user and password from a URL. Returns other texts unchanged.
-fn without_login(text: &str) -> String {
+fn without_credentials(text: &str) -> String {
     let Ok(mut url) = url::Url::parse(text) else {
         // A password with a slash makes the address invalid.
-        return if text.contains("://") { crate::login::without_login(text) } else { text.to_owned() };
+        return if text.contains("://") {
+            crate::address::without_credentials(text)
+        } else {
+            text.to_owned()
+        };
     };
     if url.username().is_empty() && url.password().is_none() {
         return text.to_owned();
@@ -225,7 +227,7 @@ impl<T: SettingType> SettingType for Vec<T> {
     }
 }
 
-/// A map whose keys are names that the site chooses.
+/// A map whose keys are names that the user chooses.
 impl<T: SettingType> SettingType for BTreeMap<String, T> {
     const KIND: &'static str = "map";
 

@@ -4,7 +4,7 @@
 //! subtracted. In a run that measures discovery, the servers start before the provisioner, so that it misses
 //! their startup events. Such a run has no warm-up, and is timed from the first request.
 //!
-//! Options that only Quartermaster has are skipped when another provisioner (`other`) is measured.
+//! Options that only Quartermaster has are skipped when another provisioner is measured.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::deliveries::{Delivered, count_deliveries};
 use super::figures::{Consumption, RunFigures};
-use super::files::{filled, set_key, write_script};
+use super::files::{command_with_values, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
-use super::progress::{FleetOutput, dead_end, logged_progress};
+use super::progress::{FleetOutput, logged_progress, why_never_in_service};
 use super::{BenchSetting, StagingMode};
 use crate::emulate::{NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare};
 use crate::stage::{
@@ -35,7 +35,6 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 /// Added to the helper's own delay.
 pub(super) const HELPER_MARGIN: Duration = Duration::from_secs(30);
 
-/// The programs of a measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct BenchPrograms {
     /// The provisioner is a build of Quartermaster, and runs `init` itself.
@@ -58,7 +57,7 @@ pub(crate) struct Children {
     pub(super) fleet: Option<ChildProcess>,
     /// With `--lone`: one server that starts after all others, to measure how long it waits.
     lone: Option<ChildProcess>,
-    /// The servers that were provisioned first: as a warm-up, or to raise the limit of staging.
+    /// The servers that were provisioned first: as a warm-up, or to raise the canary limit.
     pub(super) earlier: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
@@ -86,13 +85,13 @@ impl Children {
 
     /// Fails, with the end of the provisioner's log, if a fleet will never be in service.
     fn check_progress(&self, fleet: &ProgressLine, failures: u64) -> Result<(), StageError> {
-        let Some(how) = dead_end(fleet, failures) else { return Ok(()) };
+        let Some(how) = why_never_in_service(fleet, failures) else { return Ok(()) };
         let log = self.provisioner.as_ref().map(|provisioner| provisioner.tail(5));
         Err(StageError::Ended { how, log: log.unwrap_or_default() })
     }
 
-    /// The processor time of all instances and their helpers so far.
-    pub(super) fn processor_time(&self) -> Duration {
+    /// The CPU time of all instances and their helpers so far.
+    pub(super) fn cpu_time(&self) -> Duration {
         let [instances, _] = self.usage();
         instances.cpu + instances.children_cpu
     }
@@ -115,9 +114,7 @@ impl Children {
 /// The network of a run and its ports.
 pub(crate) struct BenchNetwork {
     pub(crate) network: NetworkFiles,
-    /// Port of the provisioner's metrics.
     pub(crate) monitor: u16,
-    /// Port of the broker.
     pub(crate) port: u16,
 }
 
@@ -152,7 +149,7 @@ impl BenchRun<'_> {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
             self.warm_up(network, &mut probe, children).await?;
-            self.prove(network, &mut probe, children).await?;
+            self.raise_canary_limit(network, &mut probe, children).await?;
             probe.ask().await;
             // The provisioner counts a server a moment after the fleet does.
             let end = Instant::now() + CONFIRM_LIMIT;
@@ -250,8 +247,11 @@ impl BenchRun<'_> {
             // This adds the provisioner's second login, with which it pings running servers.
             StagingMode::Fleet if self.other.is_none() => {
                 std::fs::read_to_string(network.dir.join("fleet.yaml"))
-                    .and_then(|login| {
-                        std::fs::write(&network.config, std::fs::read_to_string(&network.config)? + &login)
+                    .and_then(|fleet_section| {
+                        std::fs::write(
+                            &network.config,
+                            std::fs::read_to_string(&network.config)? + &fleet_section,
+                        )
                     })
                     .map_err(StageError::setup("the configuration"))
             }
@@ -268,7 +268,7 @@ impl BenchRun<'_> {
         let mut command = if let Some(words) = &self.programs.broker {
             let own = prepared.broker_config.to_string_lossy();
             let choria = prepared.choria_broker_config.to_string_lossy();
-            filled(words, &[("{broker_config}", &own), ("{choria_broker_config}", &choria)])
+            command_with_values(words, &[("{broker_config}", &own), ("{choria_broker_config}", &choria)])
         } else {
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(&prepared.broker_config);
@@ -291,7 +291,8 @@ impl BenchRun<'_> {
         let command = if let Some(words) = self.other {
             let (config, choria) =
                 (network.config.to_string_lossy(), network.choria_config.to_string_lossy());
-            let mut command = filled(words, &[("{config}", &config), ("{choria_config}", &choria)]);
+            let mut command =
+                command_with_values(words, &[("{config}", &config), ("{choria_config}", &choria)]);
             // The Choria framework doesn't start without `USER`.
             if std::env::var_os("USER").is_none() {
                 command.env("USER", "quartermaster");
@@ -303,7 +304,7 @@ impl BenchRun<'_> {
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
         Samples::wait(provisioner, *monitor).await?;
         let peers = self.start_peers(setup, children).await?;
-        // The probe also times `status` requests, which only Quartermaster answers. It has no login, which
+        // The probe also times `status` requests, which only Quartermaster answers. It has no credentials, which
         // other brokers require. The requests would make a first provisioning look more costly than a renewal.
         let skips_status = self.renews() || self.setting.skips_status;
         let has_control = self.other.is_none() && self.programs.broker.is_none() && !skips_status;

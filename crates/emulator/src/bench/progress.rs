@@ -37,9 +37,12 @@ pub(super) fn logged_progress(fleet: &ChildProcess) -> ProgressLine {
     lines.iter().rev().find_map(|line| serde_json::from_str(line).ok()).unwrap_or_default()
 }
 
-/// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first
-/// lost server decides, because staging then holds the others back.
-pub(super) fn dead_end(ProgressLine { totals, defect, .. }: &ProgressLine, failures: u64) -> Option<String> {
+/// Why a fleet without faults will never be in service, given the provisioner's failed attempts. The first lost
+/// server decides, because the canary rollout then holds the others back.
+pub(super) fn why_never_in_service(
+    ProgressLine { totals, defect, .. }: &ProgressLine,
+    failures: u64,
+) -> Option<String> {
     if totals.vanished > 0 {
         let why = defect.as_deref().unwrap_or("the reason is unknown");
         Some(format!("servers do not start with the configuration that they received: {why}"))

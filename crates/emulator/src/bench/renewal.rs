@@ -1,7 +1,7 @@
-//! `--renew`: calls the servers of a run back after they are provisioned, first one and then all.
+//! `--renew`: reprovisions the servers of a run, first one and then all.
 //!
-//! A provisioner with `renewal.ask_servers` asks each server that has come into service whether it would obey
-//! a call. Each part of the measurement waits for these questions, so that none counts for the next.
+//! With `renewal.ask_servers`, each server that has come into service gets an authorization check. Each part of the
+//! measurement waits for these checks, so that none counts for the next.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::progress::FleetOutput;
 use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::stage::StageError;
 
-/// The highest `renewal.rate`, in servers a minute.
+/// The highest `renewal.rate`, in servers per minute.
 const RATE: u32 = 6000;
 /// A failure limit that leaves room for all servers that are in progress at that rate.
 const MAX_FAILURES: u32 = 2000;
@@ -29,9 +29,9 @@ pub(crate) struct RenewalFigures {
     pub(crate) own_delay_s: f64,
     /// How long `reprovision --wait` took for all servers.
     pub(crate) all_s: f64,
-    /// The processor time of the instances and their helpers for all servers.
+    /// The CPU time of the instances and their helpers for all servers.
     pub(crate) cpu_s: f64,
-    /// From the end of a server's process until it serves again.
+    /// From the end of a server's process until it is back in service.
     pub(crate) median_outage_s: f64,
     pub(crate) longest_outage_s: f64,
 }
@@ -45,7 +45,7 @@ impl BenchRun<'_> {
 
         let start = format!(
             "\nrenewal: {{rate: {RATE}, max_failures: {MAX_FAILURES}, ask_servers: {}, ",
-            !self.setting.skips_questions
+            !self.setting.skips_authorization_checks
         );
         replace_in(&network.config, "\nrenewal: {", &start)
     }
@@ -75,7 +75,7 @@ impl BenchRun<'_> {
             self.wait_for_configures(servers + 1, fleet).await?;
             let own_delay = fleet.latest.times.restart_delays_ms.saturating_sub(delayed_before);
 
-            let used_before = children.processor_time();
+            let used_before = children.cpu_time();
             let all = self.reprovision("node*", network, fleet).await?;
             self.wait_for_configures(2 * servers + 1, fleet).await?;
 
@@ -84,7 +84,7 @@ impl BenchRun<'_> {
                 one_s: one.as_secs_f64(),
                 own_delay_s: seconds(own_delay),
                 all_s: all.as_secs_f64(),
-                cpu_s: children.processor_time().saturating_sub(used_before).as_secs_f64(),
+                cpu_s: children.cpu_time().saturating_sub(used_before).as_secs_f64(),
                 median_outage_s: fleet.latest.times.median_outage_ms.map_or(f64::NAN, seconds),
                 longest_outage_s: fleet.latest.times.longest_outage_ms.map_or(f64::NAN, seconds),
             }))
@@ -101,11 +101,12 @@ impl BenchRun<'_> {
         })
     }
 
-    /// Waits until the servers have been configured this often, serve again, and have been asked.
+    /// Waits until the servers have been configured this often, are back in service, and have had their authorization
+    /// checks.
     async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), StageError> {
         let is_done = |ProgressLine { totals, times, .. }: &ProgressLine| {
-            let are_asked = self.setting.skips_questions || times.asked >= count;
-            totals.configures >= count && totals.provisioned == totals.servers && are_asked
+            let are_checked = self.setting.skips_authorization_checks || times.asked >= count;
+            totals.configures >= count && totals.provisioned == totals.servers && are_checked
         };
 
         while !is_done(&fleet.latest) {

@@ -66,11 +66,9 @@ pub(super) struct Soak {
     /// Waves that were not completely provisioned in time.
     pub(super) unfinished: u64,
     pub(super) provisioned: u64,
-    /// The provisioner's memory.
     pub(super) memory_kib: Trend,
     /// The provisioner's open descriptors, including the pipes of helpers.
     pub(super) descriptors: Trend,
-    /// The provisioner's threads.
     pub(super) threads: Trend,
     /// None of the three has grown.
     pub(super) flat: bool,
@@ -85,9 +83,9 @@ impl Soak {
         add("threads", self.threads);
 
         let grown = grown_resources(self.memory_kib, self.descriptors, self.threads);
-        let verdict = if self.flat { "resource usage is stable".to_owned() } else { grown.join(", ") };
+        let conclusion = if self.flat { "resource usage is stable".to_owned() } else { grown.join(", ") };
         format!(
-            "{}\n{} servers in {} waves over {:.0} s, {} waves did not finish in time\n{table}\n{verdict}",
+            "{}\n{} servers in {} waves over {:.0} s, {} waves did not finish in time\n{table}\n{conclusion}",
             self.machine.line(),
             self.provisioned,
             self.waves,
@@ -116,7 +114,6 @@ fn grown_resources(memory_kib: Trend, descriptors: Trend, threads: Trend) -> Vec
     grown
 }
 
-/// Samples of the provisioner's resource usage.
 #[derive(Default)]
 struct ResourceSamples {
     memory: Vec<f64>,

@@ -13,7 +13,6 @@ use quartermaster_kit::time::{WallClock, whole_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-/// The phase a server is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServerPhase {
@@ -55,7 +54,7 @@ pub struct Configured {
     pub relapses: u32,
 }
 
-/// A `reprovision` request that reached a server while it was serving.
+/// A `reprovision` request that reached a server while it was in service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceivedReprovision {
     /// The identity of the provisioner that sent it.
@@ -66,7 +65,7 @@ pub struct ReceivedReprovision {
     pub at_ms: i64,
     /// When the credentials that the server had then expire, in Unix seconds.
     pub expires: Option<i64>,
-    /// False if the server refused it and kept serving.
+    /// False if the server refused it and stayed in service.
     pub is_obeyed: bool,
 }
 
@@ -145,23 +144,19 @@ pub enum FleetEvent {
     /// mode since.
     Configured(bool),
     Restarted,
-    /// The server came back in provisioning mode.
     Relapsed,
     Updated,
-    /// A request was rejected because another client holds the lock.
     LockRefused,
-    /// A request was rejected because of a wrong token.
     TokenRefused,
-    /// The server found a problem in what it received.
     Complaint,
     /// The time from the first provisioning request to the restart request.
     Attempt(Duration),
     /// The server waits this long before it restarts.
     RestartDelay(Duration),
-    /// The server serves again, this long after a restart has taken it out of service.
+    /// The server is back in service, this long after a restart has taken it out of service.
     Outage(Duration),
-    /// The running server was asked whether it would obey a call, for the first time since its start.
-    Asked,
+    /// The first authorization check since the server came into service.
+    AuthorizationCheck,
     /// A fault withheld the reply to an executed request or made it unreadable.
     ReplyLost,
     PowerCut,
@@ -228,10 +223,10 @@ pub struct FleetTimes {
     pub back_ms: Option<u64>,
     /// The sum of the delays that servers have chosen for their restarts.
     pub restart_delays_ms: u64,
-    /// Median time from the end of a serving process until its server served again.
+    /// Median time from the end of a serving process until its server was back in service.
     pub median_outage_ms: Option<u64>,
     pub longest_outage_ms: Option<u64>,
-    /// How many starts in normal mode were followed by the question whether the server would obey a call.
+    /// How many starts in normal mode were followed by an authorization check.
     pub asked: u64,
 }
 
@@ -269,7 +264,7 @@ impl FleetStats {
             FleetEvent::Attempt(_)
             | FleetEvent::RestartDelay(_)
             | FleetEvent::Outage(_)
-            | FleetEvent::Asked => return,
+            | FleetEvent::AuthorizationCheck => return,
             FleetEvent::Request => &mut self.requests,
             FleetEvent::Dropped => &mut self.dropped,
             FleetEvent::Restarted => &mut self.restarts,
@@ -304,10 +299,9 @@ pub(super) struct FleetFigures {
     /// Milliseconds for which servers were out of service.
     outages: Vec<u64>,
     restart_delays: Duration,
-    questioned: u64,
+    authorization_checks: u64,
     started: Option<Instant>,
-    /// When the first request arrived.
-    asked: Option<Instant>,
+    first_request: Option<Instant>,
     /// When the latest server was configured.
     configured: Option<Instant>,
     /// When the latest server came back from its restart.
@@ -338,13 +332,13 @@ impl Totals {
             }
             FleetEvent::Phase(_, ServerPhase::Provisioned) => figures.back = Some(Instant::now()),
             FleetEvent::Request => {
-                figures.asked.get_or_insert_with(Instant::now);
+                figures.first_request.get_or_insert_with(Instant::now);
             }
             FleetEvent::Configured(_) => figures.configured = Some(Instant::now()),
             FleetEvent::Attempt(took) => figures.attempts.push(whole_ms(took)),
             FleetEvent::RestartDelay(delay) => figures.restart_delays += delay,
             FleetEvent::Outage(took) => figures.outages.push(whole_ms(took)),
-            FleetEvent::Asked => figures.questioned += 1,
+            FleetEvent::AuthorizationCheck => figures.authorization_checks += 1,
             _ => {}
         }
         drop(figures);
@@ -360,12 +354,12 @@ impl FleetFigures {
         FleetTimes {
             median_attempt_ms: median(&self.attempts),
             worked_ms: until_configured(self.started),
-            served_ms: until_configured(self.asked),
+            served_ms: until_configured(self.first_request),
             back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),
             restart_delays_ms: whole_ms(self.restart_delays),
             median_outage_ms: median(&self.outages),
             longest_outage_ms: self.outages.iter().copied().max(),
-            asked: self.questioned,
+            asked: self.authorization_checks,
         }
     }
 }

@@ -1,13 +1,11 @@
 //! One call of a step to its provider, with its attempts, and the interface through which it is made.
 //!
 //! A record is written before and after each attempt, so that the call can be finished after a crash. A later
-//! cycle can take the log of these records over, and the call then ends at its next write. All attempts use
-//! the same key.
+//! provisioning attempt can take the log of these records over, and the call then ends at its next write. All
+//! attempts use the same key.
 //!
-//! An error has one of three outcomes: `NotSent` (the provider never got the call), `Failed` (it has answered
-//! with the error) and `Unknown` (it was sent, but not answered). An unknown outcome is looked up by the
-//! call's key. If the provider doesn't support that, the call is repeated if the action is idempotent;
-//! otherwise an operator must check it.
+//! An unknown outcome is looked up by the call's key. If the provider doesn't support that, the call is repeated if
+//! the action is idempotent; otherwise an operator must check it.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -30,9 +28,10 @@ use crate::provider::{
 };
 
 const LOOKUP_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of lookups of a step that is still running. After that, it is left for a later cycle.
+/// Maximum number of lookups of a step that is still running. After that, it is left for a later provisioning
+/// attempt.
 const MAX_LOOKUPS: u32 = 30;
-/// Maximum number of failed lookups. After that, the step is left for a later cycle.
+/// Maximum number of failed lookups. After that, the step is left for a later provisioning attempt.
 const LOOKUP_TRIES: u32 = 4;
 /// Maximum number of repetitions of an idempotent action to find out its outcome.
 const MAX_REPEATS: u32 = 3;
@@ -64,8 +63,8 @@ pub(super) enum CallEnd {
     /// It is unknown whether the call was executed.
     Unknown {
         why: String,
-        /// True if the provider may know the outcome later. Otherwise, only an operator can find out.
-        later: bool,
+        /// Otherwise only an operator can find out the outcome.
+        may_resolve_later: bool,
     },
     /// No further attempt may start.
     Stopped,
@@ -116,12 +115,12 @@ impl PendingCall {
 }
 
 impl StepContext {
-    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if another cycle owns
-    /// the log now.
+    /// Makes a call, and repeats it while it certainly had no effect. Returns `None` if the log has another owner
+    /// now.
     pub(super) async fn call(&self, pending: &mut PendingCall) -> Option<CallEnd> {
         let is_undo = pending.undo_index.is_some();
-        // `made` counts all attempts, and `repeats` those that only serve to learn an unknown outcome.
-        let (mut made, mut repeats, mut last_error) = (0, 0, String::new());
+        // `repeats` counts the attempts that only serve to learn an unknown outcome.
+        let (mut attempts_made, mut repeats, mut last_error) = (0, 0, String::new());
         let mut sent = None;
 
         loop {
@@ -133,13 +132,13 @@ impl StepContext {
                     pending.is_unknown = false;
                     answer
                 }
-                Lookup::End(CallEnd::Unknown { why, later }) => {
-                    return Some(unknown(&last_error, why, later));
+                Lookup::End(CallEnd::Unknown { why, may_resolve_later }) => {
+                    return Some(unknown(&last_error, why, may_resolve_later));
                 }
                 Lookup::End(end) => return Some(end),
                 Lookup::Repeat => {
                     repeats += u32::from(pending.is_unknown);
-                    made += 1;
+                    attempts_made += 1;
                     pending.call.attempt = pending.call.attempt.saturating_add(1);
 
                     if !self.write(pending.sent((self.wall_ms)())).await {
@@ -194,10 +193,11 @@ impl StepContext {
                 return None;
             }
 
-            if !may_retry || made >= pending.tries {
+            if !may_retry || attempts_made >= pending.tries {
                 return Some(CallEnd::Failed(reason(&error.to_string())));
             }
-            if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(made))).await {
+            if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(attempts_made))).await
+            {
                 return Some(CallEnd::Stopped);
             }
         }
@@ -212,7 +212,8 @@ impl StepContext {
 
     /// Finds out the outcome of a call without an answer.
     async fn look_up(&self, pending: &PendingCall, repeats: u32) -> Lookup {
-        let unknown = |why: String, later| Lookup::End(CallEnd::Unknown { why, later });
+        let unknown =
+            |why: String, may_resolve_later| Lookup::End(CallEnd::Unknown { why, may_resolve_later });
         let StepCall { provider, action, key, .. } = &pending.call;
         let (mut running, mut failed) = (0, 0);
         loop {
@@ -278,9 +279,9 @@ impl StepContext {
     }
 }
 
-fn unknown(last_error: &str, why: String, later: bool) -> CallEnd {
+fn unknown(last_error: &str, why: String, may_resolve_later: bool) -> CallEnd {
     let why = if last_error.is_empty() { why } else { format!("{last_error}; {why}") };
-    CallEnd::Unknown { why: reason(&why), later }
+    CallEnd::Unknown { why: reason(&why), may_resolve_later }
 }
 
 /// Formats an error for a record: truncated, without control characters.
@@ -310,7 +311,6 @@ const fn is_refusal(code: &ErrorCode) -> bool {
 /// A boxed future that is not `Send`.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// A provider call for a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepCall {
     pub step: String,
@@ -349,7 +349,7 @@ pub trait StepPort: Send + Sync {
     }
 }
 
-/// The providers of a site by their names in the configuration.
+/// The providers by their names in the configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Providers {
     handles: BTreeMap<String, ProviderHandle>,

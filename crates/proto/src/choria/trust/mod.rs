@@ -22,7 +22,6 @@ use super::certificate::{date, parse};
 use super::token::shown;
 use x509_parser::prelude::X509Certificate;
 
-/// Why Choria would refuse a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainRefusal {
     #[error("a certificate in the chain is malformed: replace that certificate")]
@@ -90,11 +89,11 @@ pub fn verify(
     let search = PathSearch::new(intermediates, &roots, usage, now);
     let paths = search.paths(&|issuer| signature::has_signed(issuer, leaf))?;
 
-    let verdicts = paths.iter().map(|path| {
+    let results = paths.iter().map(|path| {
         path.iter().try_for_each(|issuer| NameLimits::of(issuer).check_names_of(leaf))?;
         policies::check(path, Some(leaf))
     });
-    accepted(verdicts).map(drop)
+    accepted(results).map(drop)
 }
 
 fn parse_all(chain: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, ChainRefusal> {
@@ -104,7 +103,7 @@ fn parse_all(chain: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, ChainRefusal
 /// Which certificates of servers a broker accepts from a CA. Nothing has to be signed to find that out.
 #[derive(Debug, Clone)]
 pub struct SignerScope {
-    /// Each way to a root. There is at least one.
+    /// Each path to a root. There is at least one.
     paths: Vec<ScopePath>,
 }
 
@@ -113,7 +112,7 @@ struct ScopePath {
     /// The name constraints of each CA on the path.
     limits: Vec<NameLimits>,
     expires: i64,
-    /// The verdict on a certificate that names no policy.
+    /// The result for a certificate that names no policy.
     without_policy: Result<(), ChainRefusal>,
 }
 
@@ -121,7 +120,7 @@ impl SignerScope {
     /// `chain` begins with the CA. Fails if the broker would refuse everything that it signs.
     pub fn of(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> Result<Self, ChainRefusal> {
         let mut chain = parse_all(chain)?;
-        let signer = chain.first().ok_or(ChainRefusal::Damaged)?.clone();
+        let signing_ca = chain.first().ok_or(ChainRefusal::Damaged)?.clone();
 
         // Roots are not sent with a certificate.
         chain.retain(|one| one.subject().as_raw() != one.issuer().as_raw());
@@ -130,7 +129,7 @@ impl SignerScope {
         let roots: Vec<_> = roots.iter().filter_map(|der| parse(der)).collect();
         // Choria's servers connect to the broker, so in TLS they are clients.
         let search = PathSearch::new(&chain, &roots, CertificateUse::Client, now);
-        let paths = search.paths(&|issuer| paths::is_same_authority(issuer, &signer))?;
+        let paths = search.paths(&|issuer| paths::is_same_authority(issuer, &signing_ca))?;
 
         let paths = paths.iter().map(|path| ScopePath {
             limits: path.iter().copied().map(NameLimits::of).collect(),
@@ -142,11 +141,11 @@ impl SignerScope {
 
     /// Narrows it to certificates that name no policy, such as those that Quartermaster signs.
     pub fn without_policies(self) -> Result<Self, ChainRefusal> {
-        let verdicts = self.paths.into_iter().map(|path| path.without_policy.clone().map(|()| path));
-        Ok(Self { paths: accepted(verdicts)? })
+        let results = self.paths.into_iter().map(|path| path.without_policy.clone().map(|()| path));
+        Ok(Self { paths: accepted(results)? })
     }
 
-    /// When its last way to a root ends, in Unix seconds.
+    /// When its last path to a root ends, in Unix seconds.
     pub fn expires(&self) -> i64 {
         self.paths.iter().map(|path| path.expires).max().unwrap_or_default()
     }
