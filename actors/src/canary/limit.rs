@@ -117,16 +117,20 @@ impl CanaryLimit {
 
     /// How many servers may be unconfirmed.
     pub(crate) fn limit(&self, now: UnixMillis, settings: &CanarySettings) -> usize {
-        let recent =
-            self.confirmations.iter().filter(|(at, _)| now.since(*at) < settings.confirm_within).count();
+        let recent = self.confirmations.iter().map(|(at, _)| *at);
+        let recent = recent.filter(|at| now.since(*at) < settings.confirm_within);
 
         // A loss only shows after `confirm_within`. Until then, the confirmations of a revision that works for most
-        // servers would raise the limit without end. So they are no evidence while the slow servers would cause a pause.
+        // servers would raise the limit without end. So while the slow servers would cause a pause, only the
+        // confirmations from before the first of them are evidence.
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
-        if settings.is_too_many(lost + slow, confirmed.max(recent) + lost + slow) {
-            return settings.initial_limit();
-        }
-        (recent * SLOTS_PER_CONFIRMATION).max(settings.initial_limit).min(settings.max_unconfirmed)
+        let is_in_doubt =
+            settings.is_too_many(lost + slow, confirmed.max(recent.clone().count()) + lost + slow);
+        let first_doubt = self.results.values().find(|result| result.is_lost() || result.is_under_way());
+        let until = first_doubt.filter(|_| is_in_doubt).map(|result| result.change.started);
+
+        let evidence = recent.filter(|at| until.is_none_or(|until| *at <= until)).count();
+        (evidence * SLOTS_PER_CONFIRMATION).max(settings.initial_limit).min(settings.max_unconfirmed)
     }
 
     /// Ends a pause after enough probes, drops old confirmations, and notices when the revision is proven.

@@ -311,6 +311,20 @@ fn slot_does_not_pass_to_new_revision() {
     });
 }
 
+/// A leader that dies leaves such servers behind.
+#[test]
+fn slow_servers_do_not_take_back_the_slots_that_others_have_earned() {
+    simulate(async {
+        let site = SimulatedTracker::start(|_| ());
+        assert_eq!(site.provision(0..29, Duration::from_secs(20)).await, 29);
+        site.world().bad = (29..35).collect();
+        assert_eq!(site.provision(29..35, Duration::from_secs(15)).await, 6);
+        sleep(Duration::from_secs(15)).await;
+
+        assert_eq!(site.provision(35..45, Duration::from_secs(15)).await, 10);
+    });
+}
+
 #[test]
 fn partly_bad_revision_stops_before_its_losses_show() {
     simulate(async {
