@@ -10,7 +10,7 @@ use crate::archive::Templates;
 use crate::template::Value;
 
 /// Returns a plan with these fields.
-pub fn plan(members: &str) -> Plan {
+pub(crate) fn plan(members: &str) -> Plan {
     let text = format!(
         r#"{{"node":"web1","module":"forge","provisioning":{{"templates":{{"reference":"file:/t","digest":"sha256:{}"}},{members}}}}}"#,
         "0".repeat(64)
