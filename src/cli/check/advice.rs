@@ -73,7 +73,7 @@ fn fleet_line(config: &Config) -> String {
         }
         Security::File { .. } | Security::Insecure => "",
     };
-    format!("fleet: {{{login}collectives: [{}]}}", config.default_collective())
+    format!("fleet: {{{credentials}collectives: [{}]}}", config.default_collective())
 }
 
 /// Warns if the canary rollout, which pauses provisioning when servers don't come up, has no fleet connection to ping
