@@ -134,7 +134,7 @@ impl Recorder {
                 log_event!(self, info, host; "Skipping {host}: already provisioned");
             }
             AttemptOutcome::Interrupted => {
-                log_event!(self, info, host; "Interrupted {host} between two steps")
+                log_event!(self, info, host; "Interrupted {host} between two steps");
             }
             AttemptOutcome::Deferred { message } => {
                 metrics.provision_errors.inc();

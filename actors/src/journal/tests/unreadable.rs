@@ -141,7 +141,7 @@ fn readable_steps_are_undone() {
 fn unreadable_server_blocks_undo() {
     for in_attempt in [false, true] {
         let home = journal(in_attempt, |rows| {
-            drop(rows.open_table(ROSTER).unwrap().insert("web1", GARBLED).unwrap())
+            drop(rows.open_table(ROSTER).unwrap().insert("web1", GARBLED).unwrap());
         });
         check_waits(home.path(), GARBLED);
     }
@@ -150,7 +150,7 @@ fn unreadable_server_blocks_undo() {
 #[test]
 fn unreadable_attempt_entry_blocks_undo() {
     let home = journal(true, |rows| {
-        drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 1), GARBLED).unwrap())
+        drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 1), GARBLED).unwrap());
     });
     check_waits(home.path(), GARBLED);
 }
@@ -159,7 +159,7 @@ fn unreadable_attempt_entry_blocks_undo() {
 fn unreadable_attempt_start_blocks_undo() {
     for row in [GARBLED, r#"{"entry":"planned","host":"web1"}"#] {
         let home = journal(true, |rows| {
-            drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 0), row).unwrap())
+            drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 0), row).unwrap());
         });
         check_waits(home.path(), row);
     }

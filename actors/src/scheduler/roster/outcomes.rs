@@ -94,13 +94,12 @@ impl Roster {
 
         // `serves` says that the server was seen in service during the attempt. `phase` is `Talking` if the server
         // has answered the attempt.
-        let ServerState::Provisioning { attempt_id: current, since: began, phase, serves } = entry.state
-        else {
-            return AfterAttempt::Unknown;
+        let (began, phase, serves) = match entry.state {
+            ServerState::Provisioning { attempt_id: id, since, phase, serves } if id == attempt_id => {
+                (since, phase, serves)
+            }
+            _ => return AfterAttempt::Unknown,
         };
-        if current != attempt_id {
-            return AfterAttempt::Unknown;
-        }
 
         // `committed`: `configure` may have been sent. `update_steps` drops or keeps the log of provider steps, and
         // may make the next attempt undo them.

@@ -139,12 +139,9 @@ impl ServerRecord {
         })
     }
 
-    /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
-    /// server.
-    pub(crate) fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
-        let version = self.version.saturating_add(1);
-        // The base for an event that begins a phase: this record without what belonged to the previous phase.
-        let base = Self {
+    /// This record without what belongs to its present phase.
+    fn in_next_phase(&self, version: i64, now: UnixMillis) -> Self {
+        Self {
             version,
             since: now,
             slot: None,
@@ -152,7 +149,14 @@ impl ServerRecord {
             failure_kind: None,
             out_of_service: self.out_of_service.in_next_phase(),
             ..self.clone()
-        };
+        }
+    }
+
+    /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
+    /// server.
+    pub(crate) fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
+        let version = self.version.saturating_add(1);
+        let base = self.in_next_phase(version, now);
 
         // What steps have done stays, even if the record goes back to an earlier one.
         let mut once = self.once.clone();

@@ -333,4 +333,4 @@ mod jinja_tests;
 #[cfg(test)]
 mod line_break_tests;
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

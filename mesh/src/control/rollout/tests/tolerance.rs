@@ -124,9 +124,9 @@ async fn only_default_tolerates_silence_after_a_healthy_machine() {
         simulate(async |run| {
             (run.max_parallel, run.max_failures) = (1, 1);
             if is_default {
-                run.start_by_default(Release::Good)
+                run.start_by_default(Release::Good);
             } else {
-                run.start(Release::Good)
+                run.start(Release::Good);
             }
             run.reach("web3", Changing).await;
             run.switch_off("web3", NEVER);
