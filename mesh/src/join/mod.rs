@@ -62,8 +62,7 @@ pub struct MeshAddress {
 
 impl MeshAddress {
     /// The keys for `servers`, `pin` and `join_jwt` in a Choria server's configuration.
-    pub(crate) const CHORIA_KEYS: [&str; 3] =
-        ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.join_jwt"];
+    pub(crate) const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
     /// The key for `ca`.
     pub(crate) const CHORIA_CA_KEY: &str = "plugin.mesh.ca";
 }

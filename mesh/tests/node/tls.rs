@@ -117,6 +117,9 @@ async fn choria_server_joins_with_the_printed_settings() {
     start_services(&mut team).await;
 
     let settings: serde_json::Map<_, _> = serde_json::from_str(&team.ok("invite --choria").await).unwrap();
+    let mut keys: Vec<_> = settings.keys().collect();
+    keys.sort();
+    assert_eq!(keys, ["plugin.mesh.ca", "plugin.mesh.login", "plugin.mesh.pin", "plugin.mesh.servers"]);
     let lines: Vec<_> =
         settings.iter().map(|(key, value)| format!("{key} = {}", value.as_str().unwrap())).collect();
     let join = "join --choria-config choria/server.conf --dir web1";

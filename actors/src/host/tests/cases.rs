@@ -114,9 +114,8 @@ fn the_helper_gets_exactly_the_peers_five_keys() {
 }
 
 #[test]
-fn the_helper_gets_facts_digit_for_digit_and_of_a_repeated_key_what_counts_here() {
-    let text =
-        r#"{"facts":{"serial":123456789012345678901234567890,"f":1.10},"version":"other","version":"0.1"}"#;
+fn the_helper_gets_facts_digit_for_digit() {
+    let text = r#"{"facts":{"serial":123456789012345678901234567890,"f":1.10},"version":"0.1"}"#;
     let reply = format!(r#"{{"action":"inventory","statuscode":0,"statusmsg":"OK","data":{text}}}"#);
     let story = world(plain()).on(Step::Inventory, [Says::Raw(reply)]).play();
     let inventory = story.data[&Step::Helper]["inventory"].as_str().unwrap();
@@ -124,7 +123,15 @@ fn the_helper_gets_facts_digit_for_digit_and_of_a_repeated_key_what_counts_here(
         inventory.contains("123456789012345678901234567890") && inventory.contains("1.10"),
         "{inventory}"
     );
-    assert!(!inventory.contains("other"), "{inventory}");
+}
+
+#[test]
+fn a_reply_with_a_repeated_output_is_requested_again() {
+    let data = r#"{"facts":{"a":"first"},"version":"other","version":"0.1"}"#;
+    let reply = format!(r#"{{"action":"inventory","statuscode":0,"statusmsg":"OK","data":{data}}}"#);
+    let story = world(plain()).on(Step::Inventory, [Says::Raw(reply)]).play();
+    let inventory = story.data[&Step::Helper]["inventory"].as_str().unwrap();
+    assert!(!inventory.contains("other") && !inventory.contains("first"), "{inventory}");
 }
 
 #[test]

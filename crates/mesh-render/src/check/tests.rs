@@ -23,7 +23,7 @@ pub(crate) fn plan(members: &str) -> Plan {
     }
 }
 
-pub fn templates(texts: &[(&str, &str)]) -> Templates {
+pub(crate) fn templates(texts: &[(&str, &str)]) -> Templates {
     texts.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().into())).collect()
 }
 
