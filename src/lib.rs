@@ -6,15 +6,15 @@
 
 #![warn(unreachable_pub)]
 
-mod account;
 pub mod api;
 pub mod cli;
 pub mod config;
 pub mod daemon;
-pub mod machine;
+pub mod environment;
 mod redact;
-pub mod simulated;
+pub mod simulation_api;
 mod site;
+mod unix_account;
 mod web;
 
 pub use self::site::fuzzing::fuzz_site;

@@ -35,7 +35,7 @@ use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::daemon::RunOptions;
 use crate::site::init::InitArgs;
 use crate::site::{self, init, rotate};
-use crate::{daemon, machine};
+use crate::{daemon, environment};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 const CHORIA_NAME: &str = "choria-provisioner";
@@ -133,8 +133,8 @@ When invoked as choria-provisioner, this binary accepts the command line of Chor
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
             Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),
-            Self::Control(command) => control::run(command, &machine::system_context(), &mut out),
-            Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
+            Self::Control(command) => control::run(command, &environment::system_context(), &mut out),
+            Self::Watch(args) => control::watch(args, &environment::system_context(), &mut out),
             Self::Provider { command } => provider::run(command, &mut out),
             Self::Steps { command } => steps::run(command, &mut out),
             Self::Removed(command) => command.refuse(),
@@ -170,7 +170,7 @@ pub struct RunArgs {
 
 /// `quartermaster run`: checks the configuration, sets up the log, and runs the daemon until it stops.
 fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
-    let system = machine::system_context();
+    let system = environment::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
         say(&format!(
             "error: no configuration file was specified, and the current directory has no {INITIALISED_FILE} \

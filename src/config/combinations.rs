@@ -22,7 +22,7 @@ use super::sections::{
     ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenAddress,
 };
 use crate::config::settings::Config;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// By default, this many servers are provisioned at once for each helper that may run.
 const IN_FLIGHT_PER_WORKER: usize = 32;
@@ -208,7 +208,7 @@ impl Config {
 
         // A file in a directory that the user may not enter seems to be missing. Reading it reports the real cause.
         let file = system.absolute(Path::new(source));
-        if !is_key && !file.exists() && crate::account::how_to_read(&file).is_none() {
+        if !is_key && !file.exists() && crate::unix_account::how_to_read(&file).is_none() {
             let what =
                 format!("`{source}` is neither an existing file nor a public key of 64 hexadecimal digits");
             let help = "set jwt_verify_cert to the certificate or public key that verifies provisioning.jwt";

@@ -13,7 +13,7 @@ use super::keys::KEYS;
 use super::schema;
 use crate::config::loading::{Loaded, complete, read_root, read_yaml};
 use crate::config::settings::Config;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// The top-level keys of the YAML file that decide where a command connects, and how.
 const CONNECTION_KEYS: [&str; 4] =

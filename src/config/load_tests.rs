@@ -12,7 +12,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use super::loading::Loaded;
 use super::*;
 use crate::config::{ClusterMode, HelperProtocol, ListenAddress, default_file};
-use crate::machine::HostNames;
+use crate::environment::HostNames;
 
 /// A machine with the short name `hostname` and the full name `full`.
 struct Machine {
@@ -184,7 +184,7 @@ use super::*;
     #[test] fn a_list_for_a_file() { let loaded = case("- a\n", FILES).load(); assert!(loaded.faults.list()[0].what.contains("a list")) }
     #[test] fn a_state_folder_that_is_a_file() { yaml("state_dir: /dev/null\n").fault(Error, "state_dir", "is not a directory") }
     #[test] fn a_missing_file() {
-        let system = crate::machine::system_context();
+        let system = crate::environment::system_context();
         let loaded = load(Path::new("/no/such.yaml"), Some(Path::new("/no/such.cfg")), &system);
         assert_eq!((loaded.faults.list().len(), loaded.config.is_none()), (2, true), "both files are named");
     }

@@ -10,8 +10,8 @@ use super::keys::KEYS;
 use super::settings::Config;
 use super::written::WrittenKeys;
 use super::{choria_cfg, network, schema};
-use crate::account::how_to_read;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
+use crate::unix_account::how_to_read;
 
 /// The result of reading a configuration, with all its errors and warnings.
 #[derive(Debug)]

@@ -47,8 +47,8 @@ pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenAddress, ListenTls,
 };
 pub use self::settings::Config;
-use crate::account::{how_to_read, user_name};
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
+use crate::unix_account::{how_to_read, user_name};
 
 /// The configuration of the packaged service, which commands use by default.
 pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";

@@ -21,7 +21,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use super::callers::certified_name;
 use super::choria_cfg::{ChoriaCfg, may_be_password, without_credentials};
 use crate::config::settings::Config;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// How to connect to the broker for provisioning.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@ use quartermaster_common::shell::split;
 use serde_json::{Value as Json, json};
 
 use super::choria_cfg;
-use crate::machine::{MachineNames, SystemContext};
+use crate::environment::{MachineNames, SystemContext};
 
 fn cases(text: &str) -> Vec<Json> {
     let cases: Vec<Json> = serde_json::from_str(text).unwrap();

@@ -6,7 +6,7 @@ use quartermaster_actors::broker::{
     Broker, BrokerCredentials, LinkObserver, LinkParts, NatsBroker, SrvResolver, SystemResolver,
 };
 
-use crate::machine::{HostNames as _, MachineNames};
+use crate::environment::{HostNames as _, MachineNames};
 
 #[derive(Clone)]
 pub struct NetworkAccess {

@@ -409,7 +409,7 @@ fn repeated<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&
 }
 
 pub(super) fn this_machine() -> String {
-    host(&crate::machine::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
+    host(&crate::environment::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
 }
 
 /// A value in the form of the command line.

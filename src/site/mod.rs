@@ -57,8 +57,8 @@ use self::merge::ConflictArgs;
 pub(crate) use self::report::Report;
 pub(crate) use self::state::Shared;
 use self::state::{History, STATE, StoredSite};
-use crate::account::how_to_read;
 use crate::config::INITIALISED_FILE;
+use crate::unix_account::how_to_read;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SiteError {

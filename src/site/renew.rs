@@ -28,7 +28,7 @@ use super::rotation::has_moved_signer;
 use super::state::StoredSite;
 use super::verify::require_accepted;
 use super::{CredentialKind, Description, Files, FolderArgs, Site, SiteError};
-use crate::account::how_to_read;
+use crate::unix_account::how_to_read;
 
 /// Renews all credentials in the directory, and returns the text for the user.
 pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {

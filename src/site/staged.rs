@@ -19,7 +19,7 @@ use super::files::unwritable;
 use crate::cli::check::{Style, examine_credentials, render};
 use crate::config::loading::{Loaded, load};
 use crate::daemon::settings;
-use crate::machine;
+use crate::environment;
 
 const PREFIX: &str = ".quartermaster-check";
 /// These may name other files of the installation by their absolute paths.
@@ -112,7 +112,7 @@ fn redirect_paths(staged: &Path, home: &Path) -> io::Result<()> {
 fn errors_in(staged: &Path) -> Faults {
     let choria = Some(staged.join("choria.cfg")).filter(|file| file.exists());
     let Loaded { config, mut faults } =
-        load(&staged.join("provisioner.yaml"), choria.as_deref(), &machine::system_context());
+        load(&staged.join("provisioner.yaml"), choria.as_deref(), &environment::system_context());
 
     if let Some(mut config) = config {
         faults.absorb(settings::rules(&config).1);

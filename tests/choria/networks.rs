@@ -37,7 +37,7 @@ const CONFIGURE: [&str; 10] = [
 /// provisioner at the end.
 fn provision(network: &mut Network, site: &Site, state: &str) {
     for (server, version) in SERVERS.into_iter().zip([choria::OLD, choria::NEW]) {
-        network.start_version(server, version);
+        network.start_binary(server, version);
     }
     let mut provisioner = Provisioner::start(network);
     for server in SERVERS {

@@ -118,7 +118,7 @@ impl Machine {
 
 fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credential: &str) {
     let mut machine = Machine::with_old_program(kind, caller);
-    machine.network.start_version(WEB, choria::OLD);
+    machine.network.start_binary(WEB, choria::OLD);
     machine.network.tap().startup(WEB, "server", 1);
     let first = machine.network.server(WEB).text(credential);
 

@@ -133,11 +133,11 @@ impl BrokerOptions {
     }
 
     pub fn start(self) -> Broker {
-        self.start_version(require::nats_server())
+        self.start_binary(require::nats_server())
     }
 
     /// Starts it with another nats-server.
-    pub fn start_version(self, program: &Path) -> Broker {
+    pub fn start_binary(self, program: &Path) -> Broker {
         Broker::start(program, self)
     }
 

@@ -84,13 +84,13 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
         operator.catch_up().await?;
     }
 
-    let has_service = warn_without_service(&operator).await;
+    let is_serve_running = warn_without_service(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
         wait_for_secret_rollout(&operator, module).await?;
     } else if is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
         start_staged_secrets(&operator.connections, store).await.or_log("start the rollouts of secrets");
-    } else if has_service {
+    } else if is_serve_running {
         let noticed = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
         if noticed.is_err() {
             tracing::warn!(
@@ -221,7 +221,7 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
     let start = async || {
         // Without the service, the broker may have outdated rollouts from a backup, so only the vault is
         // asked.
-        while !connections.has_service().await {
+        while !connections.sync_with_serve().await {
             if !has_staged_secrets(connections, name).await? {
                 return Ok(());
             }
@@ -294,11 +294,11 @@ async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(
 
 /// Returns whether the service responds.
 async fn warn_without_service(operator: &Operator) -> bool {
-    let has_service = operator.connections.has_service().await;
-    if !has_service {
+    let is_serve_running = operator.connections.sync_with_serve().await;
+    if !is_serve_running {
         say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
     }
-    has_service
+    is_serve_running
 }
 
 /// Applies a command to the record of the module's last rollout.

@@ -191,7 +191,7 @@ impl SecretRequests {
 
             // Any different revision counts, not only a higher one: after a bucket is restored from a backup,
             // its revisions continue from those of the backup.
-            let is_newer_plan = entry.revision != *revision;
+            let has_plan_changed = entry.revision != *revision;
             entry.revision = *revision;
 
             // The vault announces changes only to nodes whose plans name the value. So one that no module has
@@ -202,13 +202,13 @@ impl SecretRequests {
 
             // A refusal may refer to the older plan.
             let is_refused = matches!(entry.current, Some(ValueState::Refused { .. }));
-            let needs_request = is_newly_wanted || (is_refused && is_newer_plan);
+            let needs_request = is_newly_wanted || (is_refused && has_plan_changed);
             if !needs_request {
                 continue;
             }
 
             if entry.open {
-                entry.again |= is_newer_plan;
+                entry.again |= has_plan_changed;
             } else {
                 entry.enqueue(name, &mut self.queue);
             }

@@ -14,7 +14,7 @@ use crate::broker::BrokerConnection;
 use crate::broker::entries::{EntryWrite, read_entries};
 use crate::broker::fetch::Fetcher;
 use crate::control::archives::{has_archive, publish_archive};
-use crate::control::setup::prepare_bound;
+use crate::control::setup::create_provider_bucket;
 use crate::control::state::{Snapshot, StateCopy, StateStore};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -129,7 +129,7 @@ async fn create_provider_buckets(mesh: &BrokerConnection, snapshot: &Snapshot) -
     for (name, module) in &snapshot.modules {
         let is_provider = module.plans().values().any(|plan| !plan.contents.provides.is_empty());
         if is_provider {
-            has_new_bucket |= prepare_bound(mesh, name).await?.is_new;
+            has_new_bucket |= create_provider_bucket(mesh, name).await?.is_new;
         }
     }
     Ok(has_new_bucket)

@@ -11,7 +11,7 @@ use crate::logged::OrLog as _;
 
 impl Connections {
     /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.
-    pub(crate) async fn has_service(&self) -> bool {
+    pub(crate) async fn sync_with_serve(&self) -> bool {
         // `serve` takes a renewal of credentials without a machine's name as a request to compare the broker
         // with its own copy of what operators have declared. Any reply will do.
         let asked = RenewRequest { node: String::new(), provider: None };

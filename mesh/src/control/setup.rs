@@ -195,7 +195,7 @@ fn belongs_to_provider(name: &str) -> bool {
 }
 
 /// Creates the bucket of a provider, with as many replicas as the assignments bucket.
-pub(crate) async fn prepare_bound(
+pub(crate) async fn create_provider_bucket(
     connection: &BrokerConnection,
     provider: &str,
 ) -> Result<PreparedStore, MeshError> {

@@ -61,7 +61,7 @@ impl Connections {
         }
 
         match oldest_stated_version(&self.state).await? {
-            None => Ok(self.has_service().await.then_some(ProgramVersion::UNSTATED)),
+            None => Ok(self.sync_with_serve().await.then_some(ProgramVersion::UNSTATED)),
             stated => Ok(stated),
         }
     }

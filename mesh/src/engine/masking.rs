@@ -9,7 +9,7 @@ use quartermaster_kit::text::escape_bounded;
 
 /// A word that has this many consecutive bytes in common with a file may be a part of a secret.
 const OVERLAP: usize = 6;
-/// Letters and digits between punctuation count from this length.
+/// A run of letters and digits between punctuation is only masked if it has at least this length.
 const SHORTEST_RUN: usize = 3;
 /// Longest output in a report, in characters. Its middle is left out.
 const MAX_SHOWN: usize = 480;

@@ -39,7 +39,7 @@ use crate::error::MeshError;
 use crate::signer::SigningNkey;
 
 /// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry
-/// has the same.
+/// uses the same keys.
 const MACHINE_KEY: &str = "machine.nk";
 /// The files that the systemd units read.
 pub(crate) const CLIENT_CREDENTIALS: &str = "provisioner-broker";

@@ -22,7 +22,7 @@ use super::{Removal, StoredPlans};
 use crate::broker::BrokerConnection;
 use crate::broker::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
 use crate::broker::fetch::Fetcher;
-use crate::control::setup::prepare_bound;
+use crate::control::setup::create_provider_bucket;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
@@ -234,7 +234,7 @@ pub(crate) async fn check_assignment(
     let value = encode_assignment(node, module, plan, &validators)?;
 
     if is_provider {
-        prepare_bound(connection, module).await?;
+        create_provider_bucket(connection, module).await?;
     }
     Ok((value, AssignResult { revision, serial, digest, shared, unserved, warnings }))
 }

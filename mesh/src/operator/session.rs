@@ -16,18 +16,17 @@ use quartermaster_mesh_proto::restore::ModuleLoss;
 use super::{OwnBroker, prepare_service, publish_archive, register};
 use crate::broker::auth::Connections;
 use crate::broker::entries::{get, read_entries, serial_after};
-use crate::control::members::needs_controller;
-use crate::control::setup::prepare_bound;
+use crate::control::members::has_pending_revocations;
+use crate::control::setup::create_provider_bucket;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::error::MeshError;
 
-/// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
+/// How often a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;
-/// The same after the state was written back, while [`RESTORED_LATELY`] lasts.
+/// How often it asks after the state was written back, while [`RESTORED_LATELY_MS`] lasts.
 const RESTORED_TRIES: usize = 80;
-/// For this many milliseconds after that, a `serve` may still bring a newer state than that of an operator's
-/// copy.
-const RESTORED_LATELY: u64 = 20_000;
+/// For this long, a `serve` may still bring a newer state than the operator's copy that was written back.
+const RESTORED_LATELY_MS: u64 = 20_000;
 const SERVE_PAUSE: Duration = Duration::from_millis(250);
 
 /// What a command connects for.
@@ -107,7 +106,7 @@ impl Operator {
         }
 
         // Before `serve` answers, it writes back what the broker has lost.
-        self.connections.has_service().await;
+        self.connections.sync_with_serve().await;
         if intent == Intent::Change {
             self.convert().await?;
         } else if self.has_old_declaration().await? && !self.store.load().await?.exists() {
@@ -151,7 +150,7 @@ impl Operator {
                 continue;
             }
 
-            let bucket = prepare_bound(mesh, &setting.module).await?;
+            let bucket = create_provider_bucket(mesh, &setting.module).await?;
             if bucket.is_new {
                 // The stream that machines read must copy the new bucket too.
                 prepare_service(&self.connections, self.broker.settings.replicas).await?;
@@ -175,8 +174,8 @@ impl Operator {
         for tries in 0..RESTORED_TRIES {
             // Serial numbers are times in milliseconds.
             let is_restored =
-                serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY);
-            self.has_met_serve.set(self.connections.has_service().await);
+                serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY_MS);
+            self.has_met_serve.set(self.connections.sync_with_serve().await);
             if self.has_met_serve.get() {
                 return Ok(());
             }
@@ -210,7 +209,7 @@ impl Operator {
     /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at
     /// any time.
     pub(crate) async fn wait_for_copy(&self) {
-        if self.has_met_serve.get() && !self.connections.has_service().await {
+        if self.has_met_serve.get() && !self.connections.sync_with_serve().await {
             tracing::warn!(
                 component = "mesh",
                 "`serve` does not respond, so it may not have saved a backup copy of this change; check that \
@@ -227,7 +226,7 @@ impl Operator {
     /// Revokes the keys that a restore has let back in. `serve` can't, because the list of revoked keys needs
     /// the controller's signature. An update without an edit is enough to add them.
     pub(super) async fn revoke_leftovers(&self) -> Result<(), MeshError> {
-        if needs_controller(&self.connections.state).await? {
+        if has_pending_revocations(&self.connections.state).await? {
             self.broker.clone().update(&self.connections.state, |_| {}).await?;
         }
         Ok(())

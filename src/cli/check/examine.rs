@@ -28,12 +28,12 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::service::open_for_service;
 use super::{steps, wrapper};
-use crate::account::{UnixAccount, how_to_close, how_to_read, user_name};
 use crate::config::settings::Config;
 use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS};
 use crate::daemon::web::{read_certificate, read_token};
 use crate::daemon::{fleet_networks, settings};
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
+use crate::unix_account::{UnixAccount, how_to_close, how_to_read, user_name};
 
 /// The permission bit that lets everybody write.
 const WORLD_WRITABLE: u32 = 0o002;

@@ -35,7 +35,6 @@ use quartermaster_common::telemetry::LogTarget;
 use quartermaster_common::text::{chain, counted};
 
 use self::service::InstalledService;
-use crate::account::user_name;
 use crate::api::{HealthProblem, ProblemKind, ProblemLevel};
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
@@ -43,8 +42,9 @@ use crate::config::{
     ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, default_file, initialised_file,
 };
 use crate::daemon::{ConnectError, ConnectReport, connect_check, network_checks, pki_check};
-use crate::machine;
-use crate::machine::SystemContext;
+use crate::environment;
+use crate::environment::SystemContext;
+use crate::unix_account::user_name;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -148,7 +148,7 @@ pub(crate) fn run(args: &CheckArgs, out: &mut Out) -> Exit {
     if args.json {
         out.escaped(&format!("{}\n", serde_json::to_string_pretty(&report).unwrap_or_default()));
     } else {
-        let style = Style::of_terminal(std::io::stdout().is_terminal(), machine::system_context().env);
+        let style = Style::of_terminal(std::io::stdout().is_terminal(), environment::system_context().env);
         out.text(&fold_for_stdout(&format!("{}{}", render(&report.faults, style), report.summary())));
     }
     exit_for(report.ok)
@@ -160,7 +160,7 @@ const fn exit_for(ok: bool) -> Exit {
 
 /// Checks the configuration with the permissions of the user that runs the service.
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
-    let system = machine::system_context();
+    let system = environment::system_context();
 
     // The files that `init` wrote into this directory are run by the current user, not by the service.
     // `is_checked_here` chooses between them and the service's files.
@@ -188,7 +188,7 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     };
 
     let report = service.account.act(service.capabilities, || {
-        let system = SystemContext { env: &service.environment, ..machine::system_context() };
+        let system = SystemContext { env: &service.environment, ..environment::system_context() };
         inspect(args, &system, Some(&service))
     });
     report.map_err(|error| {
@@ -240,7 +240,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
         }
         // This comes last, because an instance starts and connects even if the rules fail for some servers.
         if let (Some(file), Some(_)) = (&config.rules, &rules) {
-            faults.absorb(rules::failing_rows(file));
+            faults.absorb(rules::faults_of_rows(file));
         }
         faults.sort();
     }

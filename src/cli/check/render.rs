@@ -8,7 +8,7 @@ use quartermaster_common::cli::out::allows_color;
 use quartermaster_common::config::{Fault, Faults, Severity};
 use quartermaster_common::telemetry::plain_text;
 
-use crate::machine::Environment;
+use crate::environment::Environment;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Style {

@@ -11,7 +11,7 @@ use quartermaster_common::fold::fold_for_stdout;
 use serde::Serialize;
 
 use super::{Style, exit_for, problem_count, render};
-use crate::machine;
+use crate::environment;
 
 #[derive(Serialize)]
 struct RulesReport<'a> {
@@ -33,7 +33,7 @@ pub(super) fn run(file: &Path, prints_json: bool, out: &mut Out) -> Exit {
         return exit_for(ok);
     }
 
-    let style = Style::of_terminal(std::io::stdout().is_terminal(), machine::system_context().env);
+    let style = Style::of_terminal(std::io::stdout().is_terminal(), environment::system_context().env);
     let rows = match rows {
         Some(rows) => format!("rows: {}\n", describe(rows)),
         None if ok => "note: no rows were evaluated, because the rules don't set `lookup.file`\n".to_owned(),
@@ -44,7 +44,7 @@ pub(super) fn run(file: &Path, prints_json: bool, out: &mut Out) -> Exit {
 }
 
 /// The errors that evaluating valid rules for each row of their inventory reveals.
-pub(super) fn failing_rows(file: &Path) -> Faults {
+pub(super) fn faults_of_rows(file: &Path) -> Faults {
     let (_, faults) = validate_rules(file);
     faults.only(|fault| fault.severity == Severity::Error)
 }

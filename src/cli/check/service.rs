@@ -13,9 +13,9 @@ use quartermaster_common::shell::split;
 use quartermaster_common::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
 
-use crate::account::{AccountError, UnixAccount};
 use crate::config::settings::Config;
-use crate::machine::Environment;
+use crate::environment::Environment;
+use crate::unix_account::{AccountError, UnixAccount};
 
 const UNIT: &str = "quartermaster.service";
 const USER: &str = "quartermaster";

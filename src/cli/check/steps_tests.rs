@@ -31,7 +31,7 @@ fn told(config: &str, steps: &str) -> Vec<String> {
     let cfg = folder.path().join("choria.cfg");
     std::fs::write(&cfg, "identity = prov.example.net\nplugin.choria.middleware_hosts = 127.0.0.1:4222\n")
         .unwrap();
-    let (.., faults) = load_and_examine(&yaml, Some(&cfg), &crate::machine::system_context());
+    let (.., faults) = load_and_examine(&yaml, Some(&cfg), &crate::environment::system_context());
     about(&faults)
 }
 

@@ -11,10 +11,10 @@ use quartermaster_common::config::Faults;
 use quartermaster_providers::provider::HELPER_PROVIDER;
 
 use super::examine::{startable, writable_by_all};
-use crate::account::{how_to_read, user_name};
 use crate::config::HelperProtocol;
 use crate::config::settings::Config;
 use crate::daemon::settings;
+use crate::unix_account::{how_to_read, user_name};
 
 const KEY: &str = "helper";
 const MISSING: &str = "install the helper, or correct the path";

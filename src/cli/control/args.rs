@@ -27,7 +27,7 @@ use crate::api::{
     FieldKind, KEEP_RUNNING, MATCH_CASE, OPERATIONS, Operation, RequestField, RequestFields, SENT_MS,
     SINCE_MS, find_operation,
 };
-use crate::machine;
+use crate::environment;
 
 /// Options of all these commands.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -344,7 +344,9 @@ fn query_instances(operation: &'static str, fields: RequestFields) -> Vec<Value>
     let Some(mut access) = typed_access() else { return Vec::new() };
     access.timeout = COMPLETION_TIMEOUT;
     access.instance = None;
-    let Ok((route, prefix)) = route(&access, &machine::system_context(), |_| {}) else { return Vec::new() };
+    let Ok((route, prefix)) = route(&access, &environment::system_context(), |_| {}) else {
+        return Vec::new();
+    };
 
     let replies = actix_rt::System::new().block_on(async {
         let instances = Instances::connect(&access, &route, prefix).await.ok()?;

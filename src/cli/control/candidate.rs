@@ -25,7 +25,7 @@ use crate::config::settings::Config;
 use crate::daemon::preflight::SiteDecider;
 use crate::daemon::settings;
 use crate::daemon::steps::known_steps;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// Bytes that Linux reads of a program's first line.
 const FIRST_LINE: u64 = 256;

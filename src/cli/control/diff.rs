@@ -28,7 +28,7 @@ use crate::api::{
 };
 use crate::config::initialised_file;
 use crate::daemon::preflight::candidate_checker;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 use crate::site::install::not_installed;
 
 /// Number of servers that the text names in each group.

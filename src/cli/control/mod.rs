@@ -37,7 +37,7 @@ use crate::api::{HealthProblem, SENT_MS, invitation_file};
 use crate::config::ListenAddress;
 use crate::daemon::Route;
 use crate::daemon::network::NetworkAccess;
-use crate::machine::{SystemContext, system_context};
+use crate::environment::{SystemContext, system_context};
 
 /// Connects, runs `action`, and closes the connection.
 async fn connected(

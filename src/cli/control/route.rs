@@ -23,7 +23,7 @@ use crate::config::{
 };
 use crate::daemon::Route;
 use crate::daemon::operators::REQUESTS;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 use crate::site::install::control_file;
 
 /// Determines how to connect, and the prefix of the subjects. Returns the exit code and a message if the

@@ -16,7 +16,7 @@ use super::{WatchArgs, add_problem, connected, diff, failed, health_summary, pri
 use crate::api::RequestFields;
 use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::daemon::network::NetworkAccess;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// The escape sequence that clears the terminal.
 const CLEAR: &str = "\x1b[2J";

@@ -50,7 +50,7 @@ use crate::config::settings::Config;
 use crate::config::{HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file};
 use crate::daemon::operators::admin_callers;
 use crate::daemon::settings;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// Stands in for choria.cfg if there is none.
 const NO_FILE: &str = "/dev/null";
@@ -146,7 +146,7 @@ pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
 
 /// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
 fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
-    let system = crate::machine::system_context();
+    let system = crate::environment::system_context();
     let yaml =
         args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
     // `closed_default` gives a reason if the user lacks the rights for the default file.

@@ -21,7 +21,7 @@ use quartermaster_providers::provider::{
 use serde::{Deserialize, Serialize};
 
 use super::{CommandError, CommandResult, settings};
-use crate::machine::user_folder;
+use crate::environment::user_folder;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(

@@ -13,7 +13,7 @@ use quartermaster_common::durable;
 use zeroize::Zeroizing;
 
 use super::record::RecordError;
-use crate::machine::user_folder;
+use crate::environment::user_folder;
 
 /// How many bytes are read. It is more than a key has, so that a longer file is noticed.
 const MAX_BYTES: u8 = 64;

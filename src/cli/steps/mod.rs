@@ -46,7 +46,7 @@ use crate::config::loading::load_steps;
 use crate::config::settings::Config;
 use crate::daemon::steps::site;
 use crate::daemon::trace::{TraceError, TraceFile};
-use crate::machine::system_context;
+use crate::environment::system_context;
 
 #[derive(Debug, Subcommand)]
 pub enum StepsCommand {

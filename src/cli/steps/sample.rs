@@ -17,7 +17,7 @@ use crate::cli::control::real_input;
 use crate::cli::helper::load_files;
 use crate::cli::provider::json_object;
 use crate::daemon::settings;
-use crate::machine::system_context;
+use crate::environment::system_context;
 
 /// Returns the values as far as they are given, and the secrets among them. Call it outside of an async runtime.
 pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {

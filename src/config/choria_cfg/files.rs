@@ -13,9 +13,9 @@ use quartermaster_common::file::{SMALL_FILE, decode_any, read_bytes};
 use quartermaster_common::suggest::misspells;
 
 use super::{ChoriaCfg, SETTINGS};
-use crate::account::how_to_read;
 use crate::config::SECRET_KEYS;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
+use crate::unix_account::how_to_read;
 
 /// The default path: the first existing file in the home directory, then in the system's directories. If there is
 /// none, it prefers a system file that the user has no permission to reach: that may exist, and its error says how to

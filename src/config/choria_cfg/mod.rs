@@ -17,7 +17,7 @@ pub(crate) use self::files::{default_path, read};
 use quartermaster_common::duration::{DurationError, parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CfgKind {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quartermaster_common::config::fault::Faults;
 
 use super::*;
-use crate::machine::{HostNames, SystemContext};
+use crate::environment::{HostNames, SystemContext};
 
 struct Nameless;
 

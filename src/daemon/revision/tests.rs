@@ -78,7 +78,7 @@ fn replaced_key_file_begins_a_revision() {
 const RENEWING: &str = "helper: /nowhere/helper\nfleet: {}\nrenewal: {enabled: true}\n";
 
 fn load(yaml: &Path, choria: &Path) -> Config {
-    crate::config::loading::load(yaml, Some(choria), &crate::machine::system_context()).config.unwrap()
+    crate::config::loading::load(yaml, Some(choria), &crate::environment::system_context()).config.unwrap()
 }
 
 fn config_of(text: &str) -> Config {

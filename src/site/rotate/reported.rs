@@ -14,7 +14,7 @@ use crate::api::{ChangeReport, HoldersPage, KEEP_RUNNING, KeysReport, RequestFie
 use crate::cli::control::{
     AccessArgs, AskFault, ConnectFault, InstanceFault, Instances, user, with_instances,
 };
-use crate::machine::system_context;
+use crate::environment::system_context;
 
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;

@@ -39,7 +39,7 @@ fn patterns_match_as_in_go() {
         let text = json!({"helper": "/bin/cat", "choria_insecure": true, "features": {"pki": true}, "cert_deny_list": [pattern]});
         std::fs::write(&yaml, text.to_string()).unwrap();
         let loaded =
-            quartermaster::config::load(&yaml, Some(&cfg), &quartermaster::machine::system_context());
+            quartermaster::config::load(&yaml, Some(&cfg), &quartermaster::environment::system_context());
         let ours = loaded.usable().ok().map(|(config, _)| {
             json!(NAMES.iter().filter(|name| config.cert_deny_list[0].0.is_match(name)).collect::<Vec<_>>())
         });

@@ -109,10 +109,10 @@ impl Network {
 
     /// Starts a server and waits until it has announced itself in provisioning mode.
     pub fn start_server(&mut self, name: &'static str) {
-        self.start_version(name, choria::NEW);
+        self.start_binary(name, choria::NEW);
     }
 
-    pub fn start_version(&mut self, name: &'static str, version: &str) {
+    pub fn start_binary(&mut self, name: &'static str, version: &str) {
         let build = if self.kind == Kind::Plain { choria::without_tls } else { choria::program };
         self.start_server_from(name, &build(version));
     }

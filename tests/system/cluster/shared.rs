@@ -159,7 +159,7 @@ async fn the_oldest_broker_in_the_manual_works_and_an_older_one_is_named() {
     for (series, says) in [("2.10", None), ("2.9", Some("needs nats-server 2.10.8 or later"))] {
         let broker = BrokerOptions::new()
             .jetstream()
-            .start_version(&quartermaster_test_support::require::old_nats_server(series));
+            .start_binary(&quartermaster_test_support::require::old_nats_server(series));
         let (site, dir) = (Site::at(broker), tempfile::tempdir().unwrap());
         let mut members = members(&site, &dir, 1, SHARED);
         members[0].start();

@@ -12,7 +12,7 @@ use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
 use quartermaster::config::load;
 use quartermaster::daemon::{ActorSlots, App, NetworkTimeouts, RunOptions};
-use quartermaster::machine::system_context;
+use quartermaster::environment::system_context;
 use quartermaster_actors::broker::AgentDeadlines;
 use quartermaster_actors::scheduler::ForceHosts;
 use quartermaster_common::supervise::{Ending, Force, Slot};

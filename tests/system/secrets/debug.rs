@@ -44,7 +44,8 @@ fn a_configuration_shows_no_secret() {
     let files = prepare(dir.path(), &settings).unwrap().issuer;
     let yaml = std::fs::read_to_string(&files.config).unwrap().replace("provSecret", SECRET);
     std::fs::write(&files.config, yaml).unwrap();
-    let loaded = load(&files.config, Some(&files.choria_config), &quartermaster::machine::system_context());
+    let loaded =
+        load(&files.config, Some(&files.choria_config), &quartermaster::environment::system_context());
     let config: &Config = loaded.config.as_ref().unwrap();
     unseen("Config", config);
     unseen("Faults", &loaded.faults);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster::config::{Config, load};
 use quartermaster::daemon::{ActorSlots, App, HeartbeatSettings, RunOptions};
-use quartermaster::machine::system_context;
+use quartermaster::environment::system_context;
 use quartermaster_actors::scheduler;
 use quartermaster_common::supervise::{SupervisorHandle, SupervisorSettings, release_blocked_threads};
 use quartermaster_emulator::emulate::{

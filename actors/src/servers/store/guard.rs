@@ -43,7 +43,7 @@ impl SharedState {
         self.state.lock()
     }
 
-    /// Wakes the loop that writes changed records to a cluster's bucket.
+    /// The signal for the loop that writes changed records to a cluster's bucket.
     pub(super) const fn sharing(&self) -> &Notify {
         &self.sharing
     }

@@ -88,7 +88,7 @@ pub(super) trait Syntax {
     fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> Edited;
 
     /// What `restore` needs to give this key back.
-    fn old_text(&self, old: NodeInText<'_>) -> OldText;
+    fn save_original(&self, old: NodeInText<'_>) -> OldText;
 
     fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited;
 
@@ -281,7 +281,7 @@ impl<'a> Merging<'a> {
 
         let is_new_claim = self.claims.keys.insert(path.to_vec());
         if is_new_claim && !is_in_whole {
-            self.claims.taken.texts.insert(path.to_vec(), self.syntax.old_text(old));
+            self.claims.taken.texts.insert(path.to_vec(), self.syntax.save_original(old));
         }
     }
 

@@ -126,7 +126,7 @@ impl Syntax for JsonSyntax {
         Ok(vec![SpanEdit::replace(old.node.value.clone(), value)])
     }
 
-    fn old_text(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OldText {
         // Other formats save several numbered pieces. JSON needs only one, and ignores its number.
         vec![(0, old.value().to_owned())]
     }

@@ -275,7 +275,7 @@ impl Syntax for TomlSyntax {
         Ok(others.chain([SpanEdit::replace(first, joined_pieces(new))]).collect())
     }
 
-    fn old_text(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OldText {
         if old.node.form == NodeForm::Inline {
             return vec![(VALUE, old.value().to_owned())];
         }

@@ -9,10 +9,10 @@
 //! are, so that a rollback to it can restore them.
 
 mod debounce;
+mod input_rollback;
 mod inputs;
 mod items;
 mod notices;
-mod undone;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -44,7 +44,7 @@ pub(crate) const DISPLACED: &str = "displaced";
 
 /// Whether a restore has left keys that are still to be revoked. The list of revoked keys is signed with the
 /// controller's key, which only operators have.
-pub(crate) async fn needs_controller(state: &BrokerConnection) -> Result<bool, MeshError> {
+pub(crate) async fn has_pending_revocations(state: &BrokerConnection) -> Result<bool, MeshError> {
     // `UNMERGED` has older lists of revoked keys, with revocations that the current list lacks.
     let mut rows = read_entries(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
     rows.extend(read_entries(state, MEMBERS, &format!("{DISPLACED}.*")).await?);

@@ -11,7 +11,7 @@ use quartermaster_common::clock::now;
 
 use crate::broker::auth::Connections;
 use crate::broker::{BrokerConnection, BrokerError};
-use crate::control::members::needs_controller;
+use crate::control::members::has_pending_revocations;
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
 
@@ -67,7 +67,7 @@ impl ServiceStates {
         let mut rolled_back_secrets = Vec::new();
 
         // Only an operator's key can sign these revocations again, so `serve` can't repair this.
-        if needs_controller(state).await? {
+        if has_pending_revocations(state).await? {
             problems.insert(
                 "access",
                 ServiceProblem::with_command(
@@ -94,7 +94,7 @@ impl ServiceStates {
             remarks.insert("vault", "not running; no module needs it");
         }
 
-        if !connections.has_service().await {
+        if !connections.sync_with_serve().await {
             let what = "the service does not respond, so machines cannot join or renew their credentials, \
                  and rollouts make no progress";
             problems.insert("serve", ServiceProblem::new(what));

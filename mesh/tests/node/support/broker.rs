@@ -58,10 +58,10 @@ fn options(dir: &Path, tester: &str, accounts: &[Account]) -> BrokerOptions {
 impl MeshBroker {
     /// Starts a broker with these accounts in this directory, and writes a credentials file for each.
     pub fn start(dir: &Path, accounts: &[Account]) -> Self {
-        Self::start_version(quartermaster_test_support::require::nats_server(), dir, accounts)
+        Self::start_binary(quartermaster_test_support::require::nats_server(), dir, accounts)
     }
 
-    pub fn start_version(program: &Path, dir: &Path, accounts: &[Account]) -> Self {
+    pub fn start_binary(program: &Path, dir: &Path, accounts: &[Account]) -> Self {
         fs::create_dir_all(dir).unwrap();
         let seed = || KeyPair::new_user().seed().unwrap();
         for account in accounts {
@@ -70,7 +70,7 @@ impl MeshBroker {
         let tester = seed();
         let options = options(dir, &tester, accounts);
         Self {
-            broker: options.clone().start_version(program),
+            broker: options.clone().start_binary(program),
             dir: dir.to_owned(),
             tester,
             options: Mutex::new(options),

@@ -85,7 +85,7 @@ impl Site {
         }
         let folder = dir.path().join("broker");
         let broker = match options.nats {
-            Some(series) => MeshBroker::start_version(
+            Some(series) => MeshBroker::start_binary(
                 &quartermaster_test_support::require::old_nats_server(series),
                 &folder,
                 &accounts,

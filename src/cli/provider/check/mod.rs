@@ -99,7 +99,7 @@ pub(crate) async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResul
     let timeout = args.timeout.max(Duration::from_secs(1));
     settings.timeouts.schema = timeout;
     if !settings.program().is_file() {
-        let advice = crate::account::how_to_read(settings.program());
+        let advice = crate::unix_account::how_to_read(settings.program());
         return Err(CommandError::NoProgram { program: args.program.clone(), advice });
     }
 

@@ -415,7 +415,7 @@ impl Syntax for IniSyntax {
     }
 
     /// Each occurrence, with the number of lines since the one before.
-    fn old_text(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OldText {
         let own = counted(&self.dialect, old.node).iter().filter(|node| node.form != NodeForm::Implicit);
 
         let mut pieces = OldText::new();

@@ -210,7 +210,7 @@ impl Syntax for YamlSyntax {
     }
 
     /// The entry up to the end of its last line, and its column.
-    fn old_text(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OldText {
         let is_inline = old.parents.is_empty() || old.inline_parent().is_some();
         let end = if is_inline { old.node.value.end } else { old.text.line_end(old.node.value.end) };
         vec![(old.text.column(old.node.key.start), old.text.span(old.node.key.start..end).to_owned())]

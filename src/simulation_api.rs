@@ -10,7 +10,7 @@ use quartermaster_common::exit::Exit;
 use crate::api::{ApiContext, ApiError, Operation, RequestFields, run_for_cluster};
 use crate::cli::control::{OperationCommand, run_over};
 use crate::daemon::NetworkAccess;
-use crate::machine::SystemContext;
+use crate::environment::SystemContext;
 
 /// Runs a command that talks to instances, such as `pause`.
 pub async fn run_command(
