@@ -51,17 +51,18 @@ fn limit_falls_back_when_the_confirmations_are_old() {
 
 #[test]
 fn many_servers_after_a_quiet_hour_need_only_a_few_rounds() {
-    simulate(async {
-        let site = SimulatedTracker::start(|_| ());
-        assert_eq!(site.provision(0..2000, 60 * MINUTE).await, 2000);
+    // The second value is a limit that stays at its maximum.
+    for canary in [5, 2000] {
+        simulate(async {
+            let site = SimulatedTracker::start(|settings| settings.canary.initial_limit = canary);
+            assert_eq!(site.provision(0..2000, 60 * MINUTE).await, 2000);
 
-        let began = Instant::now();
-        assert_eq!(site.provision(2000..4000, Duration::from_secs(30)).await, 2000);
-        eprintln!(
-            "the last server was configured after {:?}",
-            *site.world().configured.last().unwrap() - began
-        );
-    });
+            let began = Instant::now();
+            assert_eq!(site.provision(2000..4000, Duration::from_secs(30)).await, 2000);
+            let took = *site.world().configured.last().unwrap() - began;
+            eprintln!("with `canary: {canary}`, the last server was configured after {took:?}");
+        });
+    }
 }
 
 #[test]
