@@ -213,7 +213,7 @@ fn a_mesh_is_declared() {
     for host in ["a.example.net:4222", "b.example.net:4222", "c.example.net:4222"] {
         folder.replacements.push((host, format!("localhost:{}", free_port())));
     }
-    folder.run(&format!("QM_MESH_SITE=three {}", block("mesh/setup", "tls://")));
+    folder.run(&format!("QM_MESH_SITE=three {}", block("mesh/setup", "c.example.net:4222")));
     has(&folder.text("three/nats-3.conf"), "broker.crt");
 }
 

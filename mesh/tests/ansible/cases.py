@@ -1,4 +1,4 @@
-"""Prints templates and values with the results of ansible-core, as JSON, for src/files/check/ansible_tests.rs.
+"""Prints templates and values with the results of ansible-core, as JSON, for `ansible_tests.rs` of mesh-render.
 
 QM_ANSIBLE_SEED and QM_ANSIBLE_CASES choose other or more generated cases.
 """
