@@ -177,6 +177,6 @@ mod tests {
 
     #[test]
     fn this_machine_has_a_name() {
-        assert!(!MachineNames.hostname().is_empty());
+        assert_ne!(MachineNames.hostname(), "");
     }
 }

@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 90
     # The tests use Debian's packages, and start systemd and networks in namespaces of their own.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
@@ -24,15 +24,14 @@ jobs:
           # Some tests build earlier releases.
           fetch-depth: 0
           persist-credentials: false
-      - name: Install pip, micromamba and Go
+      - name: Install micromamba, Python and Go
         shell: bash
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -q
-          apt-get install -y -q --no-install-recommends python3-pip python3-venv
           curl -fsSL -o /usr/local/bin/micromamba \
             https://github.com/mamba-org/micromamba-releases/releases/latest/download/micromamba-linux-64
           chmod +x /usr/local/bin/micromamba
-          micromamba create --yes --quiet --prefix /opt/go --override-channels --channel conda-forge 'go-nocgo>=1.25'
-          echo /opt/go/bin >> "$GITHUB_PATH"
+          micromamba create --yes --quiet --prefix /opt/tools --override-channels --channel conda-forge \
+            go-nocgo=1.27 python=3.15 pip
+          echo /opt/tools/bin >> "$GITHUB_PATH"
       - run: .ci/run

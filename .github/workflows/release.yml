@@ -40,6 +40,10 @@ jobs:
       - name: Let the chart use the released image
         run: |
           sed -i "s|repository: quartermaster|repository: ghcr.io/${GH_REPO,,}|" packaging/helm/quartermaster/values.yaml
+      - name: Install Python
+        run: |
+          pipx run uv venv --quiet --seed --python 3.15 "$RUNNER_TEMP/python"
+          echo "$RUNNER_TEMP/python/bin" >> "$GITHUB_PATH"
       - run: make package
       - name: Try the packaged programs with the accounts that need root
         run: sudo tools/try-accounts target/package/bin

@@ -90,7 +90,7 @@ impl SigningNkey {
 
     /// The public key with the prefix of an operator or an account of NATS.
     pub(crate) fn public_as(&self, kind: KeyPairType) -> String {
-        KeyPair::new_from_raw(kind, *self.0).map(|pair| pair.public_key()).unwrap_or_default()
+        KeyPair::new_from_raw(kind, *self.0).map_or_default(|pair| pair.public_key())
     }
 
     /// Returns the plain Ed25519 signature of a text.

@@ -115,7 +115,7 @@ fn t46_only_what_the_declaration_names_is_written() {
     let old = Digest::of(b"an older plan");
     assert_eq!(request_code(engine.ask("forge", old, vec![engine.filled("a", b"x")])), RequestCode::Behind);
     assert_eq!(request_code(engine.ask("forge", other, vec![engine.filled("b", b"x")])), RequestCode::Behind);
-    assert!(names(&engine.at("root")).is_empty());
+    assert_eq!(names(&engine.at("root")), [""; 0]);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn t46_a_line_that_is_too_long_and_one_that_is_none_are_answered() {
     assert!(rest.read_to_end(&mut after).is_err() || after.is_empty(), "nothing is said after it");
     let _ = stream.flush();
     writer.join().unwrap();
-    assert!(names(&engine.at("root")).is_empty());
+    assert_eq!(names(&engine.at("root")), [""; 0]);
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn t46_another_account_is_closed_without_being_read() {
         BufReader::new(stream).read_line(&mut line).map(|_| line)
     });
     assert!(said.as_deref().unwrap_or_default().is_empty(), "{said:?}");
-    assert!(names(&engine.at("root")).is_empty());
+    assert_eq!(names(&engine.at("root")), [""; 0]);
 }
 
 #[test]

@@ -279,8 +279,7 @@ async fn invite(
 }
 
 async fn invitations(api: Arc<ApiContext>, _: NoFields) -> Result<InvitationsReport, ApiError> {
-    let mut invitations =
-        api.tracker.store.admissions().map(Admissions::listed_invitations).unwrap_or_default();
+    let mut invitations = api.tracker.store.admissions().map_or_default(Admissions::listed_invitations);
     let total = invitations.len();
     invitations.truncate(MAX_LISTED);
     Ok(InvitationsReport { instance: api.instance.clone(), invitations, total })

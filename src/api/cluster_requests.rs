@@ -84,7 +84,7 @@ impl ClusterRequest {
     async fn status(&self) -> Result<StatusReply, ApiError> {
         // Instances that share the work are listed in `claims`. A new one must be found before we ask.
         let claims = (self.api.cluster)().claims;
-        self.peers.look_for(claims.map(|claims| claims.members).unwrap_or_default());
+        self.peers.look_for(claims.map_or_default(|claims| claims.members));
 
         let others: Vec<StatusReply> = self.others("status").await;
         // An instance that was too busy to describe its servers is reported like one that did not respond.

@@ -258,12 +258,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
-        binding: api
-            .tracker
-            .store
-            .admissions()
-            .map(|admissions| admissions.binding(name))
-            .unwrap_or_default(),
+        binding: api.tracker.store.admissions().map_or_default(|admissions| admissions.binding(name)),
     };
     let mut page = SnapshotsPage {
         instance: api.instance.clone(),

@@ -110,7 +110,7 @@ pub(super) async fn forget(
     // another instance without listing them, and would otherwise take them over later. A running server is only
     // selected by the most serious reason from its preflight check, under which `diff` lists it.
     let reason = cause.as_deref().and_then(PreflightReason::from_name);
-    let listed = reason.map(|reason| api.tracker.forecaster.listed_under(reason)).unwrap_or_default();
+    let listed = reason.map_or_default(|reason| api.tracker.forecaster.listed_under(reason));
     let query = HostQuery { state, cause, checked_with_cause: Arc::new(listed), ..named };
     let effect = if dry_run { preview_all(&api, query).await? } else { forget_all(&api, query).await? };
 

@@ -233,7 +233,7 @@ mod tests {
     fn invitation_keeps_its_name() {
         let fields = RequestFields::from_iter([("name".to_owned(), "Web1".into())]);
 
-        assert!(named_servers("invite", &fields).is_empty());
+        assert_eq!(named_servers("invite", &fields), [""; 0]);
         assert_eq!(named_servers("accept", &fields), ["Web1"]);
     }
 }

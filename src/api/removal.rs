@@ -119,7 +119,7 @@ fn pending_key(host: &HostView) -> Option<MachineKey> {
 }
 
 async fn removed(api: Arc<ApiContext>, request: RemovedRequest) -> Result<RemovedReport, ApiError> {
-    let mut machines = api.tracker.store.admissions().map(Admissions::removed).unwrap_or_default();
+    let mut machines = api.tracker.store.admissions().map_or_default(Admissions::removed);
     if let Some(pattern) = &request.name {
         check_pattern(pattern)?;
         machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));

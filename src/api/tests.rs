@@ -239,7 +239,7 @@ async fn a_change_without_a_name_and_a_reason_of_one_line_is_refused_and_not_aud
     }
     let forged = json!({"cause": "x\nERROR forged", "who": "ann", "why": "x"});
     assert_eq!(bench.ask("retry", forged).await.unwrap_err().at(), Some("/cause"));
-    assert!(bench.audited().is_empty());
+    assert_eq!(bench.audited(), [serde_json::Value::Null; 0]);
     bench.close().await;
 }
 

@@ -221,7 +221,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
 
 fn log_warnings(faults: &Faults) {
     for fault in faults.warnings() {
-        let file = fault.file.as_ref().map(|file| file.to_string_lossy().into_owned()).unwrap_or_default();
+        let file = fault.file.as_ref().map_or_default(|file| file.to_string_lossy().into_owned());
         let line = fault.place.map_or(0, |place| place.line);
         let key = fault.key.as_deref().unwrap_or_default();
         let help = fault.help.as_deref().unwrap_or_default();

@@ -81,7 +81,7 @@ pub(super) fn complete(
     check.refuse_federation();
 
     let identity = check.identity();
-    config.identity = identity.as_ref().map(ToString::to_string).unwrap_or_default();
+    config.identity = identity.as_ref().map_or_default(ToString::to_string);
     (config.security, config.certname) = check.security(config);
     config.broker = check.broker(config);
     config.vault.legacy_names = check.legacy_names(config);

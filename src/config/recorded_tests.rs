@@ -58,7 +58,7 @@ fn read(text: &str) -> Result<GoConfig, String> {
     let config = document.root.and_then(|root| GoConfig::read("", root, &mut faults));
     match (config, faults.errors().next()) {
         (Some(config), None) => Ok(config),
-        (_, fault) => Err(fault.map(|fault| fault.what.clone()).unwrap_or_default()),
+        (_, fault) => Err(fault.map_or_default(|fault| fault.what.clone())),
     }
 }
 

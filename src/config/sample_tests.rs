@@ -1,7 +1,5 @@
 //! Tests complete sample configurations for the three kinds of network.
 
-use secrecy::ExposeSecret as _;
-
 use super::*;
 
 fn sample(yaml: &str, cfg: &str) -> (Config, Vec<String>) {

@@ -66,13 +66,13 @@ pub(crate) fn attempt(config: &Config, steps: SiteSteps, reserved_names: Reserve
 /// The network that servers are to join.
 pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
     let fleet = config.fleet.as_ref();
-    let collectives = fleet.map(|fleet| fleet.collectives.clone()).unwrap_or_default();
+    let collectives = fleet.map_or_default(|fleet| fleet.collectives.clone());
     let lists_brokers = matches!(config.broker.servers, Servers::List(_));
     let token = fleet.and_then(|fleet| fleet.token_file.as_ref());
     let network = vault(config).network().with(lists_brokers, collectives, token);
 
     let brokers = own_brokers(config, &network);
-    let callers = fleet.map(|fleet| fleet.callers.clone()).unwrap_or_default();
+    let callers = fleet.map_or_default(|fleet| fleet.callers.clone());
     let default = network.with_brokers(brokers).with_callers(callers);
     Arc::new(default.with_declared(fleet_networks::declared(config)))
 }
@@ -336,7 +336,7 @@ pub(crate) fn control_link(config: &Config) -> LinkSettings {
 
 /// A plain NATS connection without the Choria protocol.
 pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
-    let servers = control.server.as_ref().map(|brokers| brokers.0.clone()).unwrap_or_default();
+    let servers = control.server.as_ref().map_or_default(|brokers| brokers.0.clone());
     let wants_tls = servers.iter().any(ServerAddress::wants_tls) || control.has_tls();
 
     let mut settings = LinkSettings::new(Servers::List(servers), name, Generation::V1);

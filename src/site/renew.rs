@@ -259,7 +259,7 @@ fn renew_certificate(
     let key = SubjectPublicKeyInfo::from_der(&facts.public_key)?;
     let name = facts.common_name.unwrap_or_default();
     if facts.is_for_brokers {
-        let hosts = old.first().map(|der| hosts(der)).unwrap_or_default();
+        let hosts = old.first().map_or_default(|der| hosts(der));
         return Ok(Some(authority.issue_to_broker(&name, &hosts, &key, terms)?));
     }
     Ok(Some(authority.issue(&name, CertificateUse::Client, &key, terms)?))

@@ -189,7 +189,7 @@ impl Site {
         // Only the changed keys are written, so that comments stay.
         let text = match self.files.get(DESCRIPTION)? {
             Some(found) => {
-                let base = Description::parse(&found).map(|found| found.text()).unwrap_or_default();
+                let base = Description::parse(&found).map_or_default(|found| found.text());
                 let text = merge::merge(DESCRIPTION, &base, &found, &applied, Side::New).text;
                 let is_right = Description::parse(&text).is_ok_and(|merged| merged == self.description);
                 if is_right { text } else { applied.clone() }

@@ -6,7 +6,7 @@
 use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
-use maud::Markup;
+use maud::Html;
 use quartermaster_actors::scheduler::RetriedHosts;
 use quartermaster_common::page::in_url;
 use quartermaster_common::text;
@@ -56,7 +56,7 @@ pub(super) async fn overview(
         Err(denied) => return refusal_page(&denied),
     };
 
-    let parameters = parameters.map(web::Query::into_inner).unwrap_or_default();
+    let parameters = parameters.map_or_default(web::Query::into_inner);
     let range = parameters.range();
     let data = site.page_data().await;
     let mut live_parts = parts(&data, visitor.admin().is_some());
@@ -197,7 +197,7 @@ async fn manual_page(
     request: &HttpRequest,
     status: StatusCode,
     title: &str,
-    content: &Markup,
+    content: &Html,
 ) -> HttpResponse {
     match site.access.reader(request).await {
         Ok(visitor) => Visit { site, visitor }.page(status, PageKind::Other, title, content).await,
@@ -335,7 +335,7 @@ struct Visit<'a> {
 
 impl Visit<'_> {
     /// A page with the status of the fleet in its header.
-    async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Markup) -> HttpResponse {
+    async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Html) -> HttpResponse {
         let Self { site, visitor } = self;
         let data = site.page_data().await;
         let shell = Shell { place, title, data: Some(&data), visitor, has_login: site.access.has_login() };
@@ -408,7 +408,7 @@ impl Visit<'_> {
 }
 
 /// A page that shows nothing about the fleet or the visitor.
-fn public_page(status: StatusCode, title: &str, content: &Markup) -> HttpResponse {
+fn public_page(status: StatusCode, title: &str, content: &Html) -> HttpResponse {
     let visitor = &Visitor::default();
     let shell = Shell { place: PageKind::Other, title, data: None, visitor, has_login: false };
     html(status, shell.page(&[], content))

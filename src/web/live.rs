@@ -165,7 +165,7 @@ impl WebSite {
         let data = self.page_data().await;
         let render = |admin| {
             let parts = parts(&data, admin).into_iter().chain([("title", title(&data))]);
-            parts.map(|(id, html)| (id, html.0.into())).collect()
+            parts.map(|(id, html)| (id, html.into_string().into())).collect()
         };
         self.live.frames.send_replace(LiveFrame { reader: render(false), admin: render(true) });
     }
@@ -409,7 +409,7 @@ impl Watcher {
             let frame = self.frames.borrow_and_update();
             if self.admin { frame.admin.clone() } else { frame.reader.clone() }
         };
-        let own = self.own_parts().await.into_iter().map(|(id, html)| (id, html.0.into()));
+        let own = self.own_parts().await.into_iter().map(|(id, html)| (id, html.into_string().into()));
         let shared = shared.into_iter().filter(|(id, _)| self.view.has(id));
         Some(message(shared.chain(own), &mut self.sent))
     }

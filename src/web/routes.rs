@@ -6,7 +6,7 @@ use std::future::{Ready, ready};
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue, WWW_AUTHENTICATE};
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
-use maud::Markup;
+use maud::Html;
 use quartermaster_common::page::{ICON, STYLE};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -147,7 +147,7 @@ pub(super) fn json(status: StatusCode, view: &impl Serialize) -> HttpResponse {
     uncached(status).json(view)
 }
 
-pub(super) fn html(status: StatusCode, page: Markup) -> HttpResponse {
+pub(super) fn html(status: StatusCode, page: Html) -> HttpResponse {
     uncached(status).content_type("text/html; charset=utf-8").body(page.into_string())
 }
 

@@ -72,7 +72,7 @@ fn leadership_goes_from_the_peers_library_to_ours_and_on_to_ours_and_back() {
     let mut first = Provisioner::start_with_both(&network, "elected1.yaml", "choria1.cfg");
     first.says(&["Another instance is the leader", "peer1.example.net"]);
     network.start_server(name);
-    assert!(site.received(name).is_empty());
+    assert_eq!(site.received(name), [""; 0]);
     assert!(!first.output().contains("Became leader"));
 
     // The Choria Provisioner is killed. Ours takes over when the key has expired, and works.

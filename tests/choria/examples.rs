@@ -158,7 +158,7 @@ fn build_go_helper(folder: &Folder) {
 
 /// The samples that support both kinds of network. None is told a collective or a caller ID.
 fn samples(folder: &Folder, brokers: &str, issuer: Option<&str>) -> Vec<Helper> {
-    let option = issuer.map(|key| format!("--issuer {key}")).unwrap_or_default();
+    let option = issuer.map_or_default(|key| format!("--issuer {key}"));
 
     let first = block("helpers", "issuer.rb --brokers")
         .replace("helper: /opt/helpers/issuer.rb", "")

@@ -3,13 +3,6 @@
 //!
 //! Brokers, servers and clients are Choria's own command line, which `tools/get-choria` builds. Everything runs on free
 //! loopback ports, with one directory per test. The tests need Go, OpenSSL, and root or user namespaces.
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test may fail loudly anywhere, in its helpers too"
-)]
 
 mod first_server;
 mod support;

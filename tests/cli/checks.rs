@@ -324,7 +324,7 @@ fn run_refuses_what_check_refuses() {
     let output = site.run(&["run", "--config", "p.yaml", "--choria-config", "choria.cfg"]);
     code(&output, 78);
     assert!(stderr(&output).contains("is not a valid regular expression"), "{}", stderr(&output));
-    assert!(output.stdout.is_empty());
+    assert_eq!(output.stdout, [] as [u8; 0]);
 }
 
 #[test]

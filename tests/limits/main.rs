@@ -1,6 +1,5 @@
 //! Tests that memory and time follow the size of the input (docs/reference/limits.md). It is a program of its own, because it replaces the
 //! allocator with one that counts.
-#![expect(clippy::unwrap_used, reason = "a test may fail loudly anywhere, in its helpers too")]
 
 mod commands;
 mod growth;

@@ -60,7 +60,7 @@ fn check_folder(site: &CommandFolder, renewal: &str) {
     // The folder has moved, so this writes its files again.
     run("site apply").ended(0);
 
-    assert!(contents() == before);
+    assert_eq!(contents(), before);
     assert_eq!(operators(), operators_before);
     let configuration = site.read("rotation/provisioner/provisioner.yaml");
     assert!(configuration.contains("validity: 8y"), "{configuration}");

@@ -90,7 +90,7 @@ pub enum PendingReason {
     /// Contains the expiry of that server's credentials.
     #[error(
         "the name belongs to a server that has been in service{}, and this may be another machine",
-        .0.map(|expires| format!(" and has credentials until {}", rfc3339(expires))).unwrap_or_default()
+        .0.map_or_default(|expires| format!(" and has credentials until {}", rfc3339(expires)))
     )]
     Reserved(Option<i64>),
     #[error(

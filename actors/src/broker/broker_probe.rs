@@ -171,7 +171,7 @@ async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<ServerAddre
     let fixed_order = || 0;
     let found = timeout(TIMEOUT, candidates_with(servers, resolver, &fixed_order)).await;
 
-    let mut brokers = found.map(|found| found.addresses).unwrap_or_default();
+    let mut brokers = found.map_or_default(|found| found.addresses);
     brokers.truncate(MAX_ADDRESSES);
     brokers
 }

@@ -100,8 +100,8 @@ impl LinkInstance {
     /// A broker can reload its certificate and keep its connections, so only another handshake shows the new
     /// one.
     pub(super) async fn follow_certificate(&self, connected: &Connected) -> Infallible {
-        let Ok(address) = ServerAddress::parse(&connected.server) else { return pending().await };
-        let Some(mut certificate) = connected.certificate else { return pending().await };
+        let Ok(address) = ServerAddress::parse(&connected.server) else { pending::<!>().await };
+        let Some(mut certificate) = connected.certificate else { pending::<!>().await };
 
         loop {
             let now = (self.parts.clock)().seconds();

@@ -79,7 +79,7 @@ impl Broker for NatsBroker {
 async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let parse =
         |text: &str| text.parse::<ServerAddr>().map_err(|error| ConnectFault::Network(error.to_string()));
-    // Choria uses TLS with `ws://` too. The library never does, and ignores `require_tls` for WebSockets.
+    // Choria uses TLS with `ws://` too, which the library refuses.
     let uses_tls = attempt.require_tls || attempt.tls.is_some();
     let address = if uses_tls { attempt.address.with_websocket_tls() } else { attempt.address };
 
@@ -110,6 +110,9 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
         });
     if let Some(tls) = &attempt.tls {
         options = options.tls_client_config(tls.as_ref().clone());
+        if !attempt.require_tls {
+            options = options.tls_optional();
+        }
     }
 
     let client = options.connect(pool).await.map_err(|error| connect_fault(&error, attempt.timeout))?;
@@ -260,20 +263,29 @@ fn connect_fault(error: &async_nats::ConnectError, timeout: Duration) -> Connect
     }
 
     let detail = chain(error);
-    let is_plain_text = matches!(
-        tls_error(error),
-        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType))
-    );
     // `Refused`: the broker has rejected our credentials. `Credentials`: we could not produce any in `auth_options`.
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation => ConnectFault::Refused(detail),
         ConnectErrorKind::Authentication => ConnectFault::Credentials(detail),
         ConnectErrorKind::TimedOut => ConnectFault::TimedOut(timeout),
+        _ if lacks_tls(error) => ConnectFault::NoTls,
         ConnectErrorKind::Tls => ConnectFault::Tls(detail),
-        _ if is_plain_text => ConnectFault::NoTls,
         _ if is_caused_by_tls(error) => ConnectFault::Tls(detail),
         _ => ConnectFault::Network(detail),
     }
+}
+
+/// Whether the broker has announced no TLS, or has answered the handshake in plain text.
+fn lacks_tls(error: &async_nats::ConnectError) -> bool {
+    // Every failure of a handshake or of our settings has an I/O error among its causes.
+    let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
+    let is_before_handshake = !causes.any(<dyn Error>::is::<io::Error>);
+
+    (error.kind() == ConnectErrorKind::Tls && is_before_handshake)
+        || matches!(
+            tls_error(error),
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType))
+        )
 }
 
 /// Recognizes the failures of TLS to which async-nats gives the kind `Io`.
@@ -323,7 +335,7 @@ impl NatsSession {
 
         let mut options = ConnectOptions::new().name("quartermaster: test without a login");
         if let Some(tls) = &self.tls {
-            options = options.tls_client_config(tls.as_ref().clone());
+            options = options.tls_client_config(tls.as_ref().clone()).tls_optional();
         }
         let anonymous = options.connect(self.address.to_string()).await.ok()?;
         anonymous.publish(subject, Bytes::new()).await.ok()?;
@@ -432,6 +444,14 @@ mod tests {
         assert!(matches!(fault(io::Error::other(rustls::Error::DecryptError)), ConnectFault::Tls(_)));
         assert!(matches!(fault(io::Error::from(io::ErrorKind::UnexpectedEof)), ConnectFault::Tls(_)));
         assert!(matches!(fault(io::Error::other("no route to tls.example.net")), ConnectFault::Network(_)));
+    }
+
+    #[tokio::test]
+    async fn broker_without_tls_is_recognized() {
+        let broker = BrokerOptions::new().start();
+        let attempt = plain_attempt(ServerAddress::new("127.0.0.1", broker.port()));
+        let result = connect(Attempt { require_tls: true, ..attempt }).await;
+        assert!(matches!(result, Err(ConnectFault::NoTls)));
     }
 
     #[tokio::test]

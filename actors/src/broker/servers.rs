@@ -232,7 +232,7 @@ pub trait SrvResolver: Send + Sync + 'static {
 
     /// The addresses of a host and port; empty if the lookup fails.
     fn addresses(&self, name: (String, u16)) -> BoxFuture<'static, Vec<SocketAddr>> {
-        Box::pin(async { tokio::net::lookup_host(name).await.map(Iterator::collect).unwrap_or_default() })
+        Box::pin(async { tokio::net::lookup_host(name).await.map_or_default(Iterator::collect) })
     }
 
     /// The first line that a server at this address sends to whoever connects.

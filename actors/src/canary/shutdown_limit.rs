@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn resume_allows_only_the_withheld_shutdowns() {
         let mut limit = ShutdownLimit::default();
-        assert!(limit.allow_withheld(0).is_empty());
+        assert_eq!(limit.allow_withheld(0), []);
         assert_eq!(grants(&mut limit, "a b c d e", 0), [true, true, false, false, false]);
 
         assert_eq!(limit.allow_withheld(0).len(), 3);

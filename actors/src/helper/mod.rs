@@ -152,6 +152,7 @@ pub struct HelperHandle {
     parts: Arc<HelperParts>,
 }
 
+#[expect(clippy::result_large_err, reason = "a successful run is as large")]
 impl HelperHandle {
     /// Creates a handle. Its owner has to supervise [`HelperHandle::child`].
     pub fn new(parts: HelperParts) -> Self {

@@ -269,5 +269,5 @@ fn stderr_unless_provider_error(error: &CallError, stderr: &[String]) -> String 
 
 /// Formats the last line of standard error as the end of an error message.
 fn last_stderr_line(stderr: &[String]) -> String {
-    stderr.last().map(|line| format!("; last line on standard error: {line}")).unwrap_or_default()
+    stderr.last().map_or_default(|line| format!("; last line on standard error: {line}"))
 }

@@ -129,7 +129,7 @@ impl HelperPort for HelperHandle {
     }
 
     fn references(&self, identity: &Identity) -> Vec<StepReference> {
-        self.rules().map(|rules| rules.references(identity)).unwrap_or_default()
+        self.rules().map_or_default(|rules| rules.references(identity))
     }
 
     fn accepts_without_facts(&self, input: HelperInput) -> Boxed<bool> {

@@ -231,7 +231,7 @@ impl AttemptHistory {
 
     /// The numbers of a host's attempts, oldest first, each with its JSON if that is in memory.
     pub(super) fn texts(&self, host: &Identity) -> Vec<(u64, Option<Box<str>>)> {
-        let attempt_ids = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
+        let attempt_ids = self.of_host.get(host).map_or_default(Vec::as_slice);
         attempt_ids.iter().map(|attempt_id| (*attempt_id, self.stored(*attempt_id).map(Box::from))).collect()
     }
 

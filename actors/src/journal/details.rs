@@ -94,8 +94,7 @@ impl ServerDetails {
         }
 
         let outputs = serde_json::from_str::<Outputs>(inventory);
-        let mut queue: VecDeque<_> =
-            outputs.map(|outputs| outputs.facts).unwrap_or_default().into_iter().collect();
+        let mut queue: VecDeque<_> = outputs.map_or_default(|outputs| outputs.facts).into_iter().collect();
         let mut details = self;
         let mut room = MAX_LIST;
 

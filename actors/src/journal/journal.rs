@@ -112,7 +112,7 @@ impl OpenAttempt {
     /// The history record for this attempt if it is lost. `what` names the instance or task that stopped.
     fn lost(&self, attempt_id: u64, what: &str) -> AttemptRecord {
         let intent = self.intent.as_ref();
-        let mut steps = intent.map(|intent| intent.steps.clone()).unwrap_or_default();
+        let mut steps = intent.map_or_default(|intent| intent.steps.clone());
         if let Some(intent) = intent
             && let Some(last) = steps.last_mut()
             && self.done.as_ref() != Some(&intent.step)

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use quartermaster_common::text::chain;
 use quartermaster_proto::choria::identity::Identity;
-use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition, TableError};
+use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition, TableError};
 use serde::de::DeserializeOwned;
 
 use super::JournalHandle;

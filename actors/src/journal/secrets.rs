@@ -194,12 +194,12 @@ mod tests {
         }
         let expected: Vec<_> = (0..12).map(|number| number.to_string()).collect();
         assert!(again.steps[&host()].values().eq(&expected));
-        assert!(journal.all().iter().filter(|write| matches!(write, RowChange::Step { .. })).count() == 12);
+        assert_eq!(journal.all().iter().filter(|write| matches!(write, RowChange::Step { .. })).count(), 12);
         journal.drop_steps(&host());
         assert_eq!(journal.take_writes(), [RowChange::DropSteps { host: host(), entries: 12 }]);
         assert!(journal.steps.is_empty());
         journal.drop_steps(&host());
-        assert!(journal.take_writes().is_empty());
+        assert_eq!(journal.take_writes(), []);
         journal.add_step(host(), "x".to_owned());
         journal.forget(&host());
         assert!(journal.take_writes().contains(&RowChange::DropSteps { host: host(), entries: 1 }));

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 use redb::{
-    Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableHandle as _,
+    Builder, CompactionMode, Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
+    TableHandle as _,
 };
 
 use super::journal::{Journal, RowChange};
@@ -106,7 +107,7 @@ impl JournalFile {
             transaction.open_table(STEPS)?;
             transaction.commit()?;
         } else if Self::allocated(&database)? >= COMPACT_FROM {
-            database.compact()?;
+            database.compact(CompactionMode::Balanced)?;
         }
         Ok(Self { database: Arc::new(database) })
     }

@@ -106,7 +106,7 @@ impl<'a> BrokerSettings<'a> {
     pub fn digest(self) -> u64 {
         let destination = match self.brokers {
             Some(brokers) => broker_set(&addresses(brokers).collect::<Vec<_>>().join(",")),
-            None => self.srv_domain.map(host_name).unwrap_or_default(),
+            None => self.srv_domain.map_or_default(host_name),
         };
         short_digest(destination.as_bytes())
     }

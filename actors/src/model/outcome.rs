@@ -250,7 +250,7 @@ pub enum AttemptError {
     #[error("the outcome of step {step} is unknown: {error}")]
     ProviderStepUnknown { step: String, error: String },
     /// Provider steps could not be undone.
-    #[error("{}not undone: {left}", first.as_ref().map(|first| format!("{first}; ")).unwrap_or_default())]
+    #[error("{}not undone: {left}", first.as_ref().map_or_default(|first| format!("{first}; ")))]
     NotUndone {
         /// Why the attempt failed before the undo; `None` if it did not fail.
         first: Option<String>,

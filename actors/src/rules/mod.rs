@@ -315,7 +315,7 @@ impl Rules {
             *current = ActiveRules { set: Arc::new(set), reload_error: None };
             self.reload_count.fetch_add(1, Ordering::SeqCst);
         } else {
-            let first = faults.errors().next().map(ToString::to_string).unwrap_or_default();
+            let first = faults.errors().next().map_or_default(ToString::to_string);
             let warning = format!("the changed rules have errors, so the previous ones stay in use: {first}");
             tracing::error!("{warning}");
             current.reload_error = Some(warning);

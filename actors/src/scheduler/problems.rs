@@ -120,7 +120,7 @@ impl Scheduler {
             known.hosts += hosts.len();
             return;
         }
-        let advice = example.failure.map(|failure| failure.advice).unwrap_or_default();
+        let advice = example.failure.map_or_default(|failure| failure.advice);
         problems.push(Problem {
             hosts: hosts.len(),
             since_ms: example.in_state_ms,

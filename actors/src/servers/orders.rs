@@ -50,7 +50,7 @@ impl OperatorOrders {
     }
 
     fn unpaused_at(&self) -> UnixMillis {
-        self.unpaused.map(|(at, _)| at).unwrap_or_default()
+        self.unpaused.map_or_default(|(at, _)| at)
     }
 
     /// Notes an operator's pause. Its time must come after the last end of a pause, even if the clock of the instance

@@ -47,8 +47,7 @@ impl ServerSnapshot {
             return self.sent.has_setting(FACT_FILES);
         };
 
-        let in_token =
-            parse_provisioning(&self.provisioning_jwt).map(|claims| claims.chf.clone()).unwrap_or_default();
+        let in_token = parse_provisioning(&self.provisioning_jwt).map_or_default(|claims| claims.chf.clone());
         paths(configured).any(|file| !paths(&in_token).any(|known| known == file))
     }
 

@@ -158,7 +158,7 @@ impl KnownNetwork {
             TrustSource::Unknown => NetworkTrust::Unknown,
             TrustSource::Ca(file) => {
                 let ca = file.get(now, |text, _| Ok(text.to_owned()));
-                NetworkTrust::Certificates { ca: ca.map(|ca| String::clone(&ca)).unwrap_or_default() }
+                NetworkTrust::Certificates { ca: ca.map_or_default(|ca| String::clone(&ca)) }
             }
             TrustSource::Token(file) => {
                 let issuer = file.get(now, |text, _| Ok(issuer_of_client(text, self.verify_key().as_ref())));

@@ -317,7 +317,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         assert!(history[0].steps[1].error.as_ref().unwrap().contains("exit 1"));
         assert_eq!(site.scheduler.forget(bad.clone()).await.unwrap(), ForgetOutcome::Forgotten);
         assert_eq!(site.scheduler.forget(bad.clone()).await.unwrap(), ForgetOutcome::Unknown);
-        assert!(site.settings.attempts.journal.history(&bad).is_empty());
+        assert_eq!(site.settings.attempts.journal.history(&bad), []);
     })
     .await;
 }

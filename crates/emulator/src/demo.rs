@@ -125,7 +125,7 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     }
     let _ = writeln!(std::io::stderr(), "not all servers were provisioned within {:?}", args.timeout);
     // The provisioner's own log lines explain the failures best.
-    let log = children.provisioner.as_ref().map(|provisioner| provisioner.tail(1000)).unwrap_or_default();
+    let log = children.provisioner.as_ref().map_or_default(|provisioner| provisioner.tail(1000));
     for line in log.iter().rev().filter(|line| line.contains("Could not provision")).take(REASONS) {
         let _ = writeln!(std::io::stderr(), "{line}");
     }

@@ -152,7 +152,7 @@ impl BrokerOptions {
     }
 
     fn config(&self, dir: &Path, port: u16, monitor: u16) -> String {
-        let number = self.cluster.as_ref().map(|(port, _)| port.to_string()).unwrap_or_default();
+        let number = self.cluster.as_ref().map_or_default(|(port, _)| port.to_string());
         let mut text = format!(
             "listen: \"127.0.0.1:{port}\"\nhttp: \"127.0.0.1:{monitor}\"\nserver_name: test{number}\n"
         );

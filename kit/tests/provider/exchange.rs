@@ -61,14 +61,14 @@ fn the_host_writes_what_orchard_writes_and_a_provider_of_ours_reads_it() {
 fn the_host_reads_every_answer_and_a_provider_of_ours_writes_the_same() {
     let [described, configured, filled, full, drained, left] = lines("< ");
     let schema = reply(described).body.describe().unwrap();
-    assert!(schema.warnings.is_empty());
+    assert_eq!(schema.warnings, []);
     let schema: Schema = schema.value;
     assert_eq!((schema.name.as_str(), schema.version.as_str(), schema.config.len()), ("tank", "1", 0));
     assert!(schema.actions["tank_drain"].attrs["litres"].required);
 
     assert_eq!(reply(configured).body.configure(), Ok(()));
     let done = reply(filled).body.execute().unwrap();
-    assert!(done.warnings.is_empty());
+    assert_eq!(done.warnings, []);
     let mut undo = done.value.undo.unwrap();
     assert_eq!(undo, Invocation { action: "tank_drain".to_owned(), attrs: members(r#"{"litres":2.5}"#) });
     assert_eq!(schema.read_undo(&mut undo), None);

@@ -234,7 +234,7 @@ fn what_is_odd_but_works_is_a_warning() {
         warnings(r#""x_extensions":{"max_in_flight":0}"#),
         ["x_extensions.max_in_flight: 0 is treated as 1"]
     );
-    assert!(Schema::from_value(&json(FULL)).unwrap().warnings.is_empty());
+    assert_eq!(Schema::from_value(&json(FULL)).unwrap().warnings, []);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn documents_that_mean_the_same_have_the_same_digest() {
     );
 
     assert_eq!(one.to_value().to_canonical(), same.to_value().to_canonical());
-    assert!(one.differences(&same).is_empty());
+    assert_eq!(one.differences(&same), [""; 0]);
 
     let other = with(r#""config":{"x":{"type":"object({b=string,a=number})"}}"#);
     assert_ne!(one.to_value().to_canonical(), other.to_value().to_canonical());

@@ -162,7 +162,7 @@ impl AssignmentWatcher {
 
     /// What came with the entries that were accepted since the last call, by module.
     pub(crate) fn take_arrivals(&mut self) -> BTreeMap<String, Arrival> {
-        self.arrivals.as_mut().map(std::mem::take).unwrap_or_default()
+        self.arrivals.as_mut().map_or_default(std::mem::take)
     }
 
     /// Reads the serial number of an entry, and its header that says why it changes and which files move.

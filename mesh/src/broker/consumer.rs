@@ -276,6 +276,7 @@ fn heartbeat(connection: &BrokerConnection, target: &StreamFilter) -> Duration {
 pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
 
 /// Passes on what a consumer delivers, until an entry may have been missed or the receiver is dropped.
+#[expect(clippy::result_large_err, reason = "the channel returns the event, and only once")]
 async fn listen(
     connection: &BrokerConnection,
     target: &StreamFilter,

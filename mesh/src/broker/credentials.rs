@@ -80,7 +80,7 @@ impl Credentials {
     }
 
     pub(crate) fn public_key(&self) -> String {
-        KeyPair::from_seed(&self.seed).map(|pair| pair.public_key()).unwrap_or_default()
+        KeyPair::from_seed(&self.seed).map_or_default(|pair| pair.public_key())
     }
 
     /// Encodes a credentials file that other NATS clients can read, too.

@@ -118,6 +118,7 @@ impl MachineFeed {
     }
 
     /// Sends the events of one bucket until the receiver is dropped.
+    #[expect(clippy::result_large_err, reason = "the channel returns the event, and only once")]
     pub(super) async fn forward(&self, target: &StreamFilter, out: &mpsc::Sender<StreamEvent>) -> SendResult {
         loop {
             let (snapshot, mut changes) = {

@@ -473,10 +473,6 @@ fn options(
         .connection_timeout(if has_single_broker { SINGLE_CONNECT_LIMIT } else { CONNECT_LIMIT })
         .ping_interval(if has_single_broker { SINGLE_PING_EVERY } else { PING_EVERY })
         .reconnect_delay_callback(move |tries| reconnects.lock().delay(tries, std::time::Instant::now()))
-        .reconnect_to_server_callback(|pool, _| {
-            let addresses = pool.into_iter().map(|server| server.addr).collect();
-            std::future::ready(transport::avoid_websockets(addresses, rand::random()))
-        })
         .event_callback(move |event| {
             state.update(&name, &event);
             std::future::ready(())

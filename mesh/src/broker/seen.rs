@@ -506,7 +506,7 @@ mod tests {
         let unsigned = StreamEntry { headers: HeaderMap::new(), ..signed(6, "") };
         assert!(verify_entry(&seen, &unsigned).is_err());
         assert_eq!(verify_entry(&seen, &signed(7, "")), Ok(()));
-        assert!(seen.signed_keys("web1.").is_empty());
+        assert_eq!(seen.signed_keys("web1."), [""; 0]);
         seen.save();
         for seen in [seen, Seen::open(file)] {
             let refused = verify_entry(&seen, &signed(5, "{}")).unwrap_err().to_string();

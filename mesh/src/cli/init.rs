@@ -333,7 +333,7 @@ impl InitOutput<'_> {
 
     /// Says how to get a broker running with the files that were just written.
     fn print_next_step(&self, own: Option<&OwnBroker>, out: &mut Out) {
-        for file in own.map(OwnBroker::outdated_configurations).unwrap_or_default() {
+        for file in own.map_or_default(OwnBroker::outdated_configurations) {
             warn([format!(
                 "{} lacks an address or the TLS settings for the other brokers of the cluster: add them, or \
                  delete the file and run `init` again",
@@ -341,7 +341,7 @@ impl InitOutput<'_> {
             )]);
         }
 
-        let files = own.map(OwnBroker::configurations).unwrap_or_default();
+        let files = own.map_or_default(OwnBroker::configurations);
         let next = if own.is_some() {
             let commands: Vec<_> = files
                 .iter()

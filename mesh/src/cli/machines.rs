@@ -224,7 +224,7 @@ fn show(
     out: &mut Out,
 ) {
     // The controller's key signs the operator's changes. Machines are given its public half as their pin.
-    let pin = site.signer().map(|signer| signer.public().to_string()).unwrap_or_default();
+    let pin = site.signer().map_or_default(|signer| signer.public().to_string());
     if args.json {
         let accounts: Vec<Value> = changed
             .iter()

@@ -127,7 +127,7 @@ fn overview(reports: &[Report], present: &Findings) -> String {
             (None, Some(report)) => (report.outcome.as_str().to_owned(), summarize(report)),
             (None, None) => (String::new(), String::new()),
         };
-        let at = report.map(|report| rfc3339(report.at.seconds())).unwrap_or_default();
+        let at = report.map_or_default(|report| rfc3339(report.at.seconds()));
         let (node, module) = &place;
         table.add_row([escaped(node), escaped(module), state, at, what]);
     }

@@ -196,7 +196,7 @@ fn check_linked_undo(snapshot: &Snapshot, module: &str) -> Result<(), MeshError>
             .is_some_and(|other| other.state.is_undone() || other.can_roll_back(snapshot.has_base(name)))
     };
 
-    let own = snapshot.rollouts(module).last.map(|last| last.linked).unwrap_or_default();
+    let own = snapshot.rollouts(module).last.map_or_default(|last| last.linked);
     match own.iter().chain(linked.keys().copied()).find(|name| !can_follow(name)) {
         None => Ok(()),
         Some(other) => Err(MeshError::refused(format!(

@@ -168,7 +168,7 @@ impl EngineClient {
                 && !is_logged
             {
                 is_logged = true;
-                let why = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+                let why = std::error::Error::source(&error).map_or_default(ToString::to_string);
                 tracing::warn!(%error, why, "cannot reach the engine, the service that writes this machine's files");
             }
         }

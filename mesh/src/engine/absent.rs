@@ -53,7 +53,7 @@ impl FileWriter {
         links: u64,
     ) -> Result<FileEntry, FileFailure> {
         let previous = job.previous.as_ref().filter(|entry| entry.record.write != WriteMode::Directory);
-        let mut history = previous.map(|entry| entry.history.clone()).unwrap_or_default();
+        let mut history = previous.map_or_default(|entry| entry.history.clone());
         let record = previous.map(|entry| &entry.record);
 
         if history.original == Original::Intact {

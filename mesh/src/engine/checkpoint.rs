@@ -123,7 +123,7 @@ impl FileWriter {
             // file.
             if let EarlierFile::Saved { unedited, .. } = &mut known {
                 let found = if job.needs_room { None } else { self.read_file(&job.path)? };
-                let sha256 = found.as_ref().map(FileState::sha256).unwrap_or_default();
+                let sha256 = found.as_ref().map_or_default(FileState::sha256);
                 if unedited.contains(&sha256) {
                     *unedited = hashes_around(job, sha256);
                 }

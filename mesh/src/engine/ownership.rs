@@ -22,7 +22,7 @@ pub(super) enum PathAccess<'a> {
 impl EnginePlans {
     /// Why a module has its present assignment, or none.
     pub(super) fn cause(&self, module: &str) -> ChangeCause {
-        self.arrivals.get(module).map(|arrival| arrival.transition.cause).unwrap_or_default()
+        self.arrivals.get(module).map_or_default(|arrival| arrival.transition.cause)
     }
 
     pub(super) fn exists(&self, module: &str) -> bool {

@@ -80,7 +80,7 @@ impl EnginePlan {
     /// Converts an assignment. `value` is its encoded form, from which the digest is computed.
     pub(super) fn new(assignment: Assignment, value: &[u8], revision: u64) -> Self {
         let policy = assignment.plan().and_then(|plan| plan.contents.rollout.as_ref());
-        let check = policy.map(|policy| policy.check.clone()).unwrap_or_default();
+        let check = policy.map_or_default(|policy| policy.check.clone());
         let module = assignment.module;
         let exists = assignment.planned != Planned::Nothing;
 

@@ -384,10 +384,7 @@ impl Draft<'_> {
         // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
         let is_inherited = |kept: &FileHistory| self.existing.is_none() && kept.left_by.is_some();
         let kept = kept.filter(|kept| is_inherited(kept) || is_taken_back(kept));
-        FileHistory {
-            original: kept.map(|kept| kept.original.clone()).unwrap_or_default(),
-            ..FileHistory::default()
-        }
+        FileHistory { original: kept.map_or_default(|kept| kept.original.clone()), ..FileHistory::default() }
     }
 
     /// Saves what an owned file replaces.

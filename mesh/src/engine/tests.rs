@@ -198,7 +198,7 @@ fn an_owned_file_is_written_kept_and_put_back() {
         database_after.modified().unwrap(),
         "nothing is written down either"
     );
-    assert!(machine.pending().is_empty());
+    assert_eq!(machine.pending(), []);
 
     fs::write(machine.path("etc/app.ini"), "edited").unwrap();
     assert_eq!(machine.write("etc/app.ini", "one"), Ok(Action::Restored));
@@ -323,7 +323,7 @@ fn only_what_is_declared_is_written() {
     machine.declare("forge", vec![outside]);
     let rendered = RenderedFile { path: "/etc/outside".to_owned(), ..machine.rendered("o", "") };
     assert_eq!(machine.request("forge", &[rendered])[0].1, Err(FileCode::PathRefused));
-    assert!(machine.names().is_empty());
+    assert_eq!(machine.names(), [""; 0]);
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn a_plan_that_cannot_be_read_takes_nothing_away() {
     machine.declare("forge", vec![machine.file("x", WriteMode::Owned)]);
     machine.write("x", "x").unwrap();
     Arc::make_mut(machine.declared.get_mut("forge").unwrap()).files = None;
-    assert!(machine.remove_undeclared().is_empty());
+    assert_eq!(machine.remove_undeclared(), []);
     assert_eq!(machine.read("x"), "x");
 }
 

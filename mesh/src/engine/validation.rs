@@ -97,7 +97,7 @@ impl ModuleRequest {
             _ if !needs_verdict => Ok(()),
             Some(Ok(sha256)) if *sha256 == job.sha256 => Ok(()),
             Some(Err(failure)) if self.is_forced => {
-                let earlier = job.note.take().map(|note| format!("; {note}")).unwrap_or_default();
+                let earlier = job.note.take().map_or_default(|note| format!("; {note}"));
                 job.note = Some(format!("changed although {failure}{earlier}"));
                 Ok(())
             }

@@ -230,7 +230,7 @@ pub(crate) async fn check_assignment(
     let digest = plan.as_ref().map(|plan| plan.templates.digest);
     let is_provider = plan.as_ref().is_some_and(|plan| !plan.contents.provides.is_empty());
     let serial = serial_after(last_serial);
-    let validators = order.file.as_ref().map(|file| file.validators.clone()).unwrap_or_default();
+    let validators = order.file.as_ref().map_or_default(|file| file.validators.clone());
     let value = encode_assignment(node, module, plan, &validators)?;
 
     if is_provider {

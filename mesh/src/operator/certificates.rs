@@ -150,7 +150,7 @@ impl Site {
         now: WallClock,
     ) -> Result<Option<BrokerCa>, MeshError> {
         // Machines may still use the earlier addresses.
-        let mut names: BTreeSet<_> = certificate.map(hosts).unwrap_or_default().into_iter().collect();
+        let mut names: BTreeSet<_> = certificate.map_or_default(hosts).into_iter().collect();
         let needed = needed_names(servers);
 
         // Other operators have a copy of the site directory without the key.

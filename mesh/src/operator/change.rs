@@ -289,7 +289,7 @@ impl Planner<'_> {
         let change = self.change;
         let mut rollouts = snapshot.rollouts(module);
         let mut next: ModuleRevisions =
-            snapshot.modules.get(module).map(|part| ModuleRevisions::clone(part)).unwrap_or_default();
+            snapshot.modules.get(module).map_or_default(|part| ModuleRevisions::clone(part));
 
         let is_active = rollouts.active().is_some();
         let is_undone = rollouts.side() == Side::Undo;

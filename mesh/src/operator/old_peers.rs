@@ -57,7 +57,7 @@ impl Operator {
 fn has_default_policy(snapshot: &Snapshot, name: &str) -> bool {
     let is_for_one_machine = split_target(name).1.is_some() && group_of(name).is_none();
     let secret = StagedSecret { name: name.to_owned(), version: 0 };
-    let plans = snapshot.modules.get(module_of(name)).map(|module| module.plans()).unwrap_or_default();
+    let plans = snapshot.modules.get(module_of(name)).map_or_default(|module| module.plans());
 
     let mut policies =
         plans.values().filter(|plan| secret.is_in(plan)).filter_map(|plan| plan.contents.rollout_policy());

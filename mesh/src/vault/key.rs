@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use aws_lc_rs::hmac;
-use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
+use chacha20poly1305::aead::{AeadInOut as _, KeyInit as _};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use quartermaster_kit::time::WallClock;
 use sha2::{Digest as _, Sha256};
@@ -170,7 +170,7 @@ pub(super) fn seal(key: &StoreKey, name: &str, version: u64, value: &[u8]) -> Re
     let cipher = XChaCha20Poly1305::new((&*key.0).into());
     let body = row.get_mut(HEAD_BYTES..).ok_or(SealError::Format)?;
     let tag = cipher
-        .encrypt_in_place_detached(XNonce::from_slice(&nonce), &associated_data(name, version), body)
+        .encrypt_inout_detached(&XNonce::from(nonce), &associated_data(name, version), body.into())
         .map_err(|_| SealError::Format)?;
     row.extend_from_slice(&tag);
     Ok(std::mem::take(&mut *row))
@@ -198,7 +198,12 @@ pub(super) fn open(
     let (body, tag) = row.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Mismatch)?;
     let mut value = Zeroizing::new(body.to_vec());
     XChaCha20Poly1305::new((&*key.0).into())
-        .decrypt_in_place_detached(nonce.into(), &associated_data(name, version), &mut value, tag.into())
+        .decrypt_inout_detached(
+            nonce.into(),
+            &associated_data(name, version),
+            value.as_mut_slice().into(),
+            tag.into(),
+        )
         .map_err(|_| SealError::Mismatch)?;
     Ok(value)
 }

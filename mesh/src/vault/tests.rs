@@ -368,7 +368,7 @@ fn an_account_is_known_by_the_key_that_an_operator_registered() {
     let registered = [("provisioner.web1".to_owned(), public_of(&[1; 32]).to_string())];
     assert_eq!(site.vault().keys(), registered);
     site.vault().unregister("provisioner.web1", NOW).unwrap();
-    assert!(site.vault().keys().is_empty());
+    assert_eq!(site.vault().keys(), []);
     assert!(matches!(site.vault().unregister("provisioner.web1", NOW), Err(SecretError::NoKey(_))));
 }
 
@@ -431,7 +431,7 @@ fn operators_name_secrets_and_nothing_else() {
     assert!(matches!(site.try_set("box-key", "x"), Err(SecretError::Name(_))));
     assert!(matches!(site.delete("box-key"), Err(SecretError::Name(_))));
     assert!(matches!(site.delete("own/forge/pw"), Err(SecretError::Absent(_))));
-    assert!(site.vault().list().is_empty());
+    assert_eq!(site.vault().list(), []);
     let long = "x".repeat(512 * 1024 + 1);
     assert!(matches!(site.try_set("own/forge/pw", &long), Err(SecretError::TooLong)));
 }

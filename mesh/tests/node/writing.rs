@@ -140,7 +140,7 @@ async fn t48_a_module_that_is_taken_off_leaves_nothing() {
     let place = site.tap.here();
     site.unassign("web1", "third").await;
     eventually("the engine takes the file", || site.web1().read("third").is_none().then_some(())).await;
-    assert!(!site.needs("web1", "third").await.is_empty());
+    assert_ne!(site.needs("web1", "third").await, [""; 0]);
     site.web1_mut().start_client();
     gone(&site, place, "third").await;
     site.check_secrets();

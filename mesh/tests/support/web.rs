@@ -55,11 +55,12 @@ impl Web {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let tls = is_tls.then(|| {
-            let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+            let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
             let chain = CertificateDer::pem_file_iter(fixture("server.pem")).unwrap();
             let key = PrivateKeyDer::from_pem_file(fixture("server.key")).unwrap();
             let chain = chain.collect::<Result<Vec<_>, _>>().unwrap();
-            Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap())
+            Arc::new(builder.unwrap().with_no_client_auth().with_single_cert(chain, key).unwrap())
         });
         let is_done = Arc::new(AtomicBool::new(false));
         let over = Arc::clone(&is_done);

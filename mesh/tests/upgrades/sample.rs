@@ -50,7 +50,7 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
 
     for table in [FILES, HISTORIES, CHANGES].into_iter().filter(|table| exists(table.name())) {
         let mut table = transaction.open_table(table).unwrap();
-        let rows = table.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+        let rows = table.extract_if(.., |_, _| true).unwrap().map(Result::unwrap);
         let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), moved(row.value()))).collect();
         for (path, row) in rows {
             table.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
@@ -58,13 +58,13 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
     }
 
     let mut folders = transaction.open_table(FOLDERS).unwrap();
-    let rows = folders.extract_if(|_, ()| true).unwrap().map(|row| moved(row.unwrap().0.value()));
+    let rows = folders.extract_if(.., |_, ()| true).unwrap().map(|row| moved(row.unwrap().0.value()));
     for path in rows.collect::<Vec<_>>() {
         folders.insert(path.as_str(), ()).unwrap();
     }
 
     let mut owed = transaction.open_table(OWED).unwrap();
-    let rows = owed.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+    let rows = owed.extract_if(.., |_, _| true).unwrap().map(Result::unwrap);
     let rows = rows.map(|(key, count)| (key.value().0.to_owned(), moved(key.value().1), count.value()));
     for (module, action, count) in rows.collect::<Vec<_>>() {
         owed.insert((module.as_str(), action.as_str()), count).unwrap();
@@ -72,7 +72,7 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
 
     if exists(TAKEN.name()) {
         let mut taken = transaction.open_table(TAKEN).unwrap();
-        let rows = taken.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+        let rows = taken.extract_if(.., |_, _| true).unwrap().map(Result::unwrap);
         let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), row.value().to_vec())).collect();
         for (path, row) in rows {
             taken.insert(path.as_str(), row.as_slice()).unwrap();

@@ -94,5 +94,5 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
 
 /// The hosts in a response to `hosts`.
 fn listed(page: &Value) -> &[Value] {
-    page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+    page.get("hosts").and_then(Value::as_array).map_or_default(Vec::as_slice)
 }

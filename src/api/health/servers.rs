@@ -276,7 +276,7 @@ impl<'a> ServerFigures<'a> {
         let latest = shutdowns.latest.first()?;
         let count = shutdowns.hosts;
 
-        let message = latest.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
+        let message = latest.message.as_ref().map_or_default(|message| format!(": {message}"));
         let were = by_number(count, "was", "were");
         let text =
             format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);

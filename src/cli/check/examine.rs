@@ -178,7 +178,7 @@ fn report_vault_faults(found: Vec<vault::VaultFault>, faults: &mut Faults) {
             vault::VaultSeverity::Warn => (Severity::Warning, String::new()),
             vault::VaultSeverity::Refuse => (Severity::Error, how_to_load(&fault.path)),
         };
-        let shown = fault.path.map(|path| path.display().to_string()).unwrap_or_default();
+        let shown = fault.path.map_or_default(|path| path.display().to_string());
         let what = if fault.message.contains(&shown) {
             fault.message
         } else {

@@ -107,7 +107,7 @@ pub(crate) fn load_and_examine(
     system: &SystemContext<'_>,
 ) -> (Option<Config>, Option<Rules>, Faults) {
     let Loaded { mut config, mut faults } = load(yaml, choria, system);
-    let (rules, rule_faults) = config.as_ref().map(crate::daemon::settings::rules).unwrap_or_default();
+    let (rules, rule_faults) = config.as_ref().map_or_default(crate::daemon::settings::rules);
     faults.absorb(rule_faults);
 
     if let Some(config) = &mut config {
@@ -246,8 +246,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     }
 
     let ok = faults.may_start();
-    let advice =
-        config.as_ref().filter(|_| ok).map(|config| advice::next_steps(config, &faults)).unwrap_or_default();
+    let advice = config.as_ref().filter(|_| ok).map_or_default(|config| advice::next_steps(config, &faults));
     let tested = match config {
         Some(config) if ok => {
             [tested(&config, &faults, broker.as_ref()), tested_networks, tested_in_vault].concat()

@@ -48,7 +48,7 @@ const fn severity_name(severity: Severity) -> &'static str {
 /// `file:line:column: `, as far as these are known.
 fn location(fault: &Fault) -> String {
     let Some(file) = &fault.file else { return String::new() };
-    let place = fault.place.map(|place| format!("{}:{}:", place.line, place.column)).unwrap_or_default();
+    let place = fault.place.map_or_default(|place| format!("{}:{}:", place.line, place.column));
     format!("{}:{place} ", plain_text(&file.to_string_lossy(), false))
 }
 

@@ -28,7 +28,7 @@ fn invited(replies: &InstanceReplies) -> Option<NewInvitation> {
 
 /// The output of `invite`: only the file that invited machines must present, so that it can be redirected.
 pub(super) fn file(replies: &InstanceReplies) -> String {
-    invited(replies).and_then(|invited| invited.file).map(|file| file + "\n").unwrap_or_default()
+    invited(replies).and_then(|invited| invited.file).map_or_default(|file| file + "\n")
 }
 
 /// The table of valid invitations, with the latest expiry first.

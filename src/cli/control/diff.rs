@@ -232,7 +232,7 @@ impl FleetDiff {
         }
 
         // A name is only missing if no instance knows it.
-        let mut missing = pages.first().map(|page| page.missing.clone()).unwrap_or_default();
+        let mut missing = pages.first().map_or_default(|page| page.missing.clone());
         missing.retain(|name| pages.iter().all(|page| page.missing.contains(name)));
         Ok(Self {
             missing,

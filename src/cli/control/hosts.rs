@@ -94,14 +94,12 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(&host.identity),
             coloured(host.state),
             Cell::new(span(host.in_state_ms)),
-            Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
+            Cell::new(host.retry_in_ms.map_or_default(span)),
             Cell::new(shown_cause(host.step.as_deref().unwrap_or_default(), has_rules)),
-            Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
+            Cell::new(host.credential.as_ref().map_or_default(expiry)),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
-            Cell::new(
-                host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default(),
-            ),
+            Cell::new(host.credential.as_ref().map_or_default(|credential| renewal(credential, now))),
         ];
         // A pipe gets hidden columns too, so with only one network the cell is left out.
         let network = has_networks.then(|| Cell::new(host.network.as_deref().unwrap_or_default()));
@@ -262,7 +260,7 @@ fn conditions(out: &mut String, report: &HostReport) {
 }
 
 fn condition_for_pipe(condition: &RenewalCondition) -> String {
-    let observed = condition.observed.map(|at| format!(" ({})", rfc3339(at))).unwrap_or_default();
+    let observed = condition.observed.map_or_default(|at| format!(" ({})", rfc3339(at)));
     format!("    {:8}{}: {}{observed}", condition.status.word(), condition.kind.statement(), condition.detail)
 }
 
@@ -277,7 +275,7 @@ fn condition_for_terminal(condition: &RenewalCondition, terminal: Terminal) -> S
 
     let now = quartermaster_common::clock::now().seconds();
     let age = |at: i64| format!(" ({} ago)", page::span(now.saturating_sub(at).max(1).unsigned_abs()));
-    let detail = format!("{}{}", condition.detail, condition.observed.map(age).unwrap_or_default());
+    let detail = format!("{}{}", condition.detail, condition.observed.map_or_default(age));
 
     // The detail is folded without the label, so that it continues in its own column.
     let margin = " ".repeat(DETAIL_COLUMN);
@@ -300,7 +298,7 @@ fn without_repeats(text: &str) -> String {
 
 /// Appends the present state of a server. It continues the line with the server's name.
 fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
-    let again = now.retry_in_ms.map(|wait| format!(", next attempt in {}", span(wait))).unwrap_or_default();
+    let again = now.retry_in_ms.map_or_default(|wait| format!(", next attempt in {}", span(wait)));
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
 
     let unsuccessful = match now.attempt.saturating_sub(1) {
@@ -321,8 +319,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     admission::machine(out, now, is_removed);
 
     if let Some(credential) = &now.credential {
-        let renewal =
-            credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();
+        let renewal = credential.renews.map_or_default(|at| format!(", renewal due {}", rfc3339(at)));
         let _ = writeln!(
             out,
             "  credentials valid until {} ({}){renewal}",
@@ -362,7 +359,7 @@ fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) 
     if let Some(error) = &attempt.error {
         // The error of this step says by itself whether the rules or a helper have failed.
         let cause = attempt.cause.as_ref().filter(|cause| *cause != Step::Helper.name());
-        let cause = cause.map(|cause| format!("{cause}: ")).unwrap_or_default();
+        let cause = cause.map_or_default(|cause| format!("{cause}: "));
         let _ = writeln!(out, "  {cause}{error}");
     }
 

@@ -203,11 +203,8 @@ fn change(report: &ChangeReport) -> String {
     let instance = &report.instance;
     // `says` is the instance's state in words, such as that it is paused.
     let says = &report.run_state.says;
-    let warning = report
-        .warning
-        .as_ref()
-        .map(|warning| format!("{instance}: warning: {warning}\n"))
-        .unwrap_or_default();
+    let warning =
+        report.warning.as_ref().map_or_default(|warning| format!("{instance}: warning: {warning}\n"));
     // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
     let waits = if report.run_state.is_working() { String::new() } else { format!("; now {says}") };
 
@@ -218,7 +215,7 @@ fn change(report: &ChangeReport) -> String {
         return format!("{instance}: {summary}{waits}\n{warning}");
     }
 
-    let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
+    let host = report.host.as_ref().map_or_default(|host| format!(" {host}"));
     let done = match report.forgotten {
         Some(count) => format!("{} forgotten", servers(count)),
         None if report.changed => "done".to_owned(),

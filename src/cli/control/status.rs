@@ -273,8 +273,7 @@ fn tracker(view: &TrackerView) -> Vec<String> {
     }
 
     if credentials.known > 0 {
-        let next =
-            credentials.next_expiry.map(|at| format!(", next expiry {}", rfc3339(at))).unwrap_or_default();
+        let next = credentials.next_expiry.map_or_default(|at| format!(", next expiry {}", rfc3339(at)));
         let known = servers(credentials.known);
         // Overdue servers should have been renewed by now, but their credentials are still valid.
         let overdue = credentials.overdue;

@@ -177,7 +177,7 @@ fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
         config.security = Security::Insecure;
     }
 
-    let (rules, faults) = loaded.config.as_ref().map(settings::rules).unwrap_or_default();
+    let (rules, faults) = loaded.config.as_ref().map_or_default(settings::rules);
     relevant.absorb(faults);
     if !relevant.list().is_empty() {
         say(&render(&relevant, Style::of_terminal(false, system.env)));

@@ -365,7 +365,7 @@ impl RunRecord {
     fn line(&self, record: &LedgerRecord, more: &str, handling: SecretHandling) -> String {
         let (public, values) = record.split();
         let values = values.and_then(|values| members(values.as_bytes()));
-        let values = values.map(|values| self.cover_each(&values, handling).to_json()).unwrap_or_default();
+        let values = values.map_or_default(|values| self.cover_each(&values, handling).to_json());
         joined(&[&public, &values, more, &now()])
     }
 

@@ -29,7 +29,7 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
         let mut input = read(file)?;
         // Steps refer to these directly, and not as fields of `server`.
         sample.extend(input.remove_entry("machine"));
-        sample.extend(input.remove("row").map(roots_of_row).unwrap_or_default());
+        sample.extend(input.remove("row").map_or_default(roots_of_row));
         sample.insert("server".to_owned(), server(input, file)?);
     }
     if let Some(file) = &args.helper {

@@ -214,7 +214,7 @@ fn the_environment_overrides_only_keys_that_a_file_has() {
     let env = [("MCOLLECTIVE_NATS_USERNAME", "envuser"), ("MCOLLECTIVE_NATS_PASSWORD", "envpass")];
     let (cfg, faults) = read_tree(&[("etc/client.cfg", "plugin.nats.user = fileuser\n")], &env, "work");
     assert_eq!((cfg.text("plugin.nats.user"), cfg.text("plugin.nats.pass")), (Some("envuser"), None));
-    assert!(faults.list().is_empty());
+    assert_eq!(faults.list(), []);
 }
 
 #[test]

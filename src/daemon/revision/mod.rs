@@ -130,7 +130,7 @@ impl RevisionDigest {
         let metadata: Vec<_> = self.files.iter().map(|file| std::fs::metadata(file).ok()).collect();
         let stamp = RevisionStamp {
             files: metadata.iter().map(|meta| file_stamp(meta.as_ref())).collect(),
-            rules_digest: self.rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
+            rules_digest: self.rules.as_ref().map_or_default(|rules| rules.digest()),
         };
 
         // A correction that is not loaded must not end a pause, or get the blame for the old code's losses.

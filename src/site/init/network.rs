@@ -122,7 +122,7 @@ fn read_image_key(file: &Path) -> Result<String, SiteError> {
 fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
     site.shared.image_key = match &args.jwt_cert {
         Some(file) => read_image_key(file)?,
-        None => site.shared.issuer.map(hex::encode).unwrap_or_default(),
+        None => site.shared.issuer.map_or_default(hex::encode),
     };
 
     let jwt = read(file)?;

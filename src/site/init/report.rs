@@ -36,8 +36,7 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     let Site { description, files, dir, .. } = site;
 
     // The path at which the files will be on the broker's machine.
-    let home =
-        description.brokers.first().map(|broker| description.broker_home(dir, broker)).unwrap_or_default();
+    let home = description.brokers.first().map_or_default(|broker| description.broker_home(dir, broker));
     let broker = match description.brokers.len() {
         _ if description.joined && files.has("broker/image.public") => {
             format!(

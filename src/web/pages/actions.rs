@@ -4,7 +4,7 @@
 //! on the state is a live part, whose ID is the name of its operation. Its form is not, because it has the CSRF
 //! token.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::Text;
 
 use super::{Part, csrf, part};
@@ -18,17 +18,17 @@ pub(super) fn offered(is_here: impl Fn(ButtonPlace) -> bool) -> impl Iterator<It
 }
 
 /// The form of one action. The style sheet hides it while it has no button.
-pub(super) fn form(session: &LoginSession, inputs: &Markup) -> Markup {
+pub(super) fn form(session: &LoginSession, inputs: &Html) -> Html {
     html! { form.action action="/change" method="post" { (csrf(session)) (inputs) } }
 }
 
 /// The form around the live part of an operation.
-pub(super) fn live_form(session: &LoginSession, operation: &str, parts: &[Part]) -> Markup {
+pub(super) fn live_form(session: &LoginSession, operation: &str, parts: &[Part]) -> Html {
     form(session, &html! { div id=(operation) { (part(parts, operation)) } })
 }
 
 /// The button of an operation that concerns the instance, with a field for the reason if it needs one.
-pub(super) fn instance_button(operation: &str, button: Button) -> Markup {
+pub(super) fn instance_button(operation: &str, button: Button) -> Html {
     html! {
         @if button.needs_reason { (reason_field(&format!("reason to {operation}"))) }
         button class=(button.class) name="do" value=(operation) { (button.label) }
@@ -37,7 +37,7 @@ pub(super) fn instance_button(operation: &str, button: Button) -> Markup {
 
 /// The button of an operation that concerns one server. If the operation needs a reason, the confirmation page asks
 /// for it.
-pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Markup {
+pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Html {
     // Reprovisioning has a confirmation of its own, with the result of the preflight check.
     let is_reprovision = matches!(button.place, ButtonPlace::InService { .. });
     let name = if is_reprovision { operation.to_owned() } else { format!("confirm.{operation}") };
@@ -48,7 +48,7 @@ pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Markup
 }
 
 /// A page has at most one of these fields.
-pub(super) fn reason_field(placeholder: &str) -> Markup {
+pub(super) fn reason_field(placeholder: &str) -> Html {
     html! {
         label.reason for="why" {
             "Reason " input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder);
@@ -57,7 +57,7 @@ pub(super) fn reason_field(placeholder: &str) -> Markup {
 }
 
 /// A form that retries all servers with a failure cause.
-pub(super) fn retry_all(session: &LoginSession, cause: &str) -> Markup {
+pub(super) fn retry_all(session: &LoginSession, cause: &str) -> Html {
     html! {
         form.controls action="/change" method="post" {
             (csrf(session)) (reason_field("optional"))

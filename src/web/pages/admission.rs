@@ -2,7 +2,7 @@
 //!
 //! Inputs that are named `field.NAME` become fields of the request that `/change` makes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::admission::{Labels, ListedInvitation};
 use quartermaster_actors::scheduler::BindingView;
 use quartermaster_common::page::{Text, clock, count};
@@ -18,7 +18,7 @@ fn labels(labels: &Labels) -> String {
 }
 
 /// A choice between the absence and the presence of a request's flag.
-pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
+pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Html {
     html! {
         label {
             (label) " "
@@ -31,7 +31,7 @@ pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
 }
 
 /// The key that owns a name, and that of a pending machine that asks for it.
-pub(super) fn machine(machine: &BindingView) -> Markup {
+pub(super) fn machine(machine: &BindingView) -> Html {
     let key = machine.key.as_deref().unwrap_or("none (the name is not bound to a host key)");
 
     let mut rows = vec![("host key", key.to_owned())];
@@ -49,7 +49,7 @@ pub(in crate::web) fn invitations(
     report: &InvitationsReport,
     visitor: &Visitor,
     created: Option<&NewInvitation>,
-) -> Markup {
+) -> Html {
     let parts = invitations_parts(report, visitor.admin().is_some());
     let list = html! { div id="invitations" { (part(&parts, "invitations")) } };
 
@@ -95,7 +95,7 @@ pub(in crate::web) fn invitations_parts(report: &InvitationsReport, admin: bool)
     vec![("invitations", list)]
 }
 
-fn invite_form(session: &LoginSession) -> Markup {
+fn invite_form(session: &LoginSession) -> Html {
     html! {
         form.filter action="/change" method="post" {
             (csrf(session))
@@ -120,7 +120,7 @@ fn invite_form(session: &LoginSession) -> Markup {
 }
 
 /// For an admin, each row has a button.
-fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
+fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Html {
     html! {
         table.hosts {
             (table_head(&["ID", "Name pattern", "Machines", "Labels", "Valid"]))

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::{grouped, time_of_day};
 
 use super::table_head;
@@ -17,7 +17,7 @@ const WIDTH: u64 = 1000;
 const HEIGHT: u64 = 100;
 
 /// Links to the other ranges.
-pub(super) fn ranges(shown: Range) -> Markup {
+pub(super) fn ranges(shown: Range) -> Html {
     html! {
         nav.ranges aria-label="Time range" {
             @for range in Range::ALL {
@@ -31,7 +31,7 @@ pub(super) fn ranges(shown: Range) -> Markup {
 }
 
 /// Renders the rates of a range, which are sorted from oldest to newest.
-pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
+pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Html {
     let Some(last) = rates.last() else {
         return html! { p.calm { "The chart appears after the first minute." } };
     };
@@ -151,7 +151,7 @@ const MIN_SECTION: usize = BAR / 100;
 
 /// A bar with a section for each state, whose width is proportional to the count. Every section that isn't
 /// empty is visible.
-pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Markup {
+pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Html {
     let total = counts.iter().fold(0_usize, |sum, (_, count)| sum.saturating_add(*count));
     let shown: Vec<_> = counts.iter().filter(|(_, count)| *count > 0).collect();
     // The width that remains after every section has its minimum.
@@ -174,7 +174,7 @@ pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Markup {
 }
 
 /// A small bar that shows `part` as a share of `whole`.
-pub(in crate::web) fn share_of_bar(part: u64, whole: u64) -> Markup {
+pub(in crate::web) fn share_of_bar(part: u64, whole: u64) -> Html {
     let width = part.min(whole).saturating_mul(100).checked_div(whole).unwrap_or_default().max(1);
     html! {
         svg.share viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true" {
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn without_a_rate_it_says_so() {
-        assert!(chart(Range::DAY, &[]).0.contains("appears after the first minute"));
+        assert!(chart(Range::DAY, &[]).into_string().contains("appears after the first minute"));
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
         assert!(bar.contains("<rect class=\"waiting\" x=\"0\" y=\"0\" width=\"989\""), "{bar}");
         assert!(bar.contains("<rect class=\"failed\" x=\"989\" y=\"0\" width=\"10\""), "{bar}");
         assert!(!bar.contains("serving"), "{bar}");
-        assert!(super::bar(&[]).0.contains("0 servers"));
+        assert!(super::bar(&[]).into_string().contains("0 servers"));
         assert_eq!(share(usize::MAX, usize::MAX, 1000), 1000);
     }
 }

@@ -1,6 +1,6 @@
 //! Renders the confirmation page of a destructive action: what will happen, and the form that confirms it.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::{Text, count, in_url};
 
 use super::csrf;
@@ -17,7 +17,7 @@ pub(in crate::web) fn confirmation(
     change: &RequestedChange,
     form: &ChangeForm,
     session: &LoginSession,
-) -> Markup {
+) -> Html {
     let (action, subject) = action_and_subject(consequence);
     let host = change.fields.get("name").and_then(|name| name.as_str()).filter(|name| !name.contains('*'));
     let back = match (host, consequence) {
@@ -59,7 +59,7 @@ pub(in crate::web) fn confirmation(
 }
 
 /// The words of the heading and the button.
-fn action_and_subject(consequence: &Consequence) -> (&'static str, Markup) {
+fn action_and_subject(consequence: &Consequence) -> (&'static str, Html) {
     let one = |host: &str| html! { span.host { (Text(host)) } };
     let selected = |selected: &ForgetPreview| match selected.names.first() {
         Some(host) if selected.hosts == 1 => one(host),
@@ -78,7 +78,7 @@ fn action_and_subject(consequence: &Consequence) -> (&'static str, Markup) {
     }
 }
 
-fn description(consequence: &Consequence) -> Markup {
+fn description(consequence: &Consequence) -> Html {
     html! {
         @match consequence {
             Consequence::Forget(servers) => {
@@ -122,7 +122,7 @@ fn description(consequence: &Consequence) -> Markup {
     }
 }
 
-fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Markup {
+fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Html {
     html! {
         p.why { "Quartermaster decommissions " (servers(selected.hosts)) ":" (names(selected)) }
         p {

@@ -3,7 +3,7 @@
 //! The banner shows the health summary, whose problems are sorted with the root cause first. A problem that is only a
 //! note is never a root cause.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{FailureReason, shown_cause};
 use quartermaster_actors::scheduler::Problem;
 use quartermaster_common::cli::screen::Mark;
@@ -30,7 +30,7 @@ pub(super) fn health_summary(data: &PageData) -> HealthSummary {
 }
 
 /// The health summary with its root cause. All other messages are folded.
-pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
+pub(super) fn banner(data: &PageData, admin: bool) -> Html {
     let health_summary = health_summary(data);
     // Old figures can't prove that all is well.
     let mark = if data.overview_is_fresh {
@@ -83,10 +83,10 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     }
 }
 
-fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Markup {
+fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Html {
     // The table of failures has their example and their fix.
     if root.kind == ProblemKind::Failing && !data.overview.problems.is_empty() {
-        return Markup::default();
+        return Html::default();
     }
 
     let is_pause = root.kind == ProblemKind::Paused;
@@ -108,13 +108,13 @@ fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Markup {
 }
 
 /// A link to the section about a reason, which this program serves.
-pub(super) fn runbook(reason: &str) -> Markup {
+pub(super) fn runbook(reason: &str) -> Html {
     html! { a href={ "/runbook#" (in_url(reason)) } { "Runbook" span.unseen { " for " (Text(reason)) } } }
 }
 
 /// There is none for unconfirmed servers, which have not been seen since their restart: a retry only reaches
 /// servers that wait to be provisioned.
-fn retry_button(problem: &Problem, admin: bool) -> Markup {
+fn retry_button(problem: &Problem, admin: bool) -> Html {
     let reason = &problem.advice.reason;
     html! {
         @if admin && reason != FailureReason::Unconfirmed.name() {
@@ -138,7 +138,7 @@ fn without_failures(data: &PageData) -> &'static str {
 }
 
 /// Users who can make changes get buttons; the page adds the form around them.
-pub(super) fn problems(data: &PageData, admin: bool) -> Markup {
+pub(super) fn problems(data: &PageData, admin: bool) -> Html {
     let overview = &data.overview;
     let problems = &overview.problems;
     if problems.is_empty() {

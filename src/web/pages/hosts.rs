@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecord, ServerDetails};
 use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_actors::scheduler::HostView;
@@ -24,7 +24,7 @@ use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 
 /// The step that is under way, if there is one.
-pub(super) fn running_step(host: &HostView, has_rules: bool) -> Markup {
+pub(super) fn running_step(host: &HostView, has_rules: bool) -> Html {
     html! {
         @if let Some(step) = &host.step {
             code { (Text(shown_cause(step, has_rules))) } " for " (span(host.in_step_ms.unwrap_or_default() / 1000))
@@ -40,7 +40,7 @@ pub(in crate::web) fn host(
     parts: &[Part],
     visitor: &Visitor,
     done: Option<&str>,
-) -> Markup {
+) -> Html {
     html! {
         h1.host { (Text(&report.host)) }
         @if let Some(done) = done { p.notice.good role="status" { (Text(done)) } }
@@ -61,8 +61,8 @@ pub(in crate::web) fn host(
 
 /// The forms of a host's actions. Those for admission are not updated, so that nothing changes while the operator
 /// fills them in.
-fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Markup {
-    let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Markup| {
+fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Html {
+    let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Html| {
         html! {
             @for (operation, button) in offered(is_here) {
                 (form(session, &html! { (inputs) (host_button(operation, button, &report.host)) }))
@@ -79,7 +79,7 @@ fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: 
         }
         div.controls {
             @for (operation, _) in offered(depends_on_state) { (live_form(session, operation, parts)) }
-            (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Markup::default()))
+            (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Html::default()))
             // `host.machine` is only set in deployments that bind each name to the host key of one machine.
             @if host.machine.is_some() {
                 (fixed_forms(|place| matches!(place, ButtonPlace::Bound { .. }), super::removed::revoke_choice()))
@@ -95,12 +95,12 @@ const fn depends_on_state(place: ButtonPlace) -> bool {
 /// A part for each action that depends on the state of a host. It is empty unless the action is available.
 fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
     offered(depends_on_state).map(move |(operation, button)| {
-        let Some(host) = host else { return (operation, Markup::default()) };
+        let Some(host) = host else { return (operation, Html::default()) };
         let submit = host_button(operation, button, host.identity.as_str());
 
         let inputs = match (button.place, host.state) {
             (ButtonPlace::InService { .. }, HostState::Serving | HostState::Absent) => submit,
-            (ButtonPlace::InService { .. }, _) | (_, HostState::Serving) => Markup::default(),
+            (ButtonPlace::InService { .. }, _) | (_, HostState::Serving) => Html::default(),
             _ => html! { (reason_field("optional")) (submit) },
         };
         (operation, inputs)
@@ -109,7 +109,7 @@ fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
 
 /// The inputs for accepting a pending machine. They have the key that the page showed when it was loaded, so
 /// that the operator doesn't accept another machine that is pending by now.
-fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
+fn accept_inputs(host: &HostView, may_be_removed: bool) -> Html {
     let pending_key = host.machine.as_ref().and_then(|machine| machine.pending_key.as_ref());
 
     html! {
@@ -154,7 +154,7 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
     parts
 }
 
-fn state_line(host: &HostView, marks: ServerMarks, has_rules: bool) -> Markup {
+fn state_line(host: &HostView, marks: ServerMarks, has_rules: bool) -> Html {
     let is_stranded = host.credential.as_ref().is_some_and(|credential| credential.stranded);
     html! {
         p.now {
@@ -168,11 +168,11 @@ fn state_line(host: &HostView, marks: ServerMarks, has_rules: bool) -> Markup {
 }
 
 /// The error and the helper's output, unless the newest attempt of the history has them.
-fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
+fn last_failure(report: &HostReport, problems: &Problems) -> Html {
     let newest = report.history.last().and_then(|newest| newest.record.error.as_ref());
     let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
     let Some(failure) = failure.filter(|failure| Some(&failure.error) != newest) else {
-        return Markup::default();
+        return Html::default();
     };
 
     html! {
@@ -186,7 +186,7 @@ fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
     }
 }
 
-fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
+fn figures(host: &HostView, details: Option<&ServerDetails>) -> Html {
     let credential = host.credential.as_ref();
     let all = [
         (
@@ -211,7 +211,7 @@ fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
     }
 }
 
-fn history(report: &HostReport) -> Markup {
+fn history(report: &HostReport) -> Html {
     let report = &report.clone().without_repeats();
     let newest = report.history.last();
     // Expand the last finished attempt as well as the running one, because it explains why there is another.
@@ -226,7 +226,7 @@ fn history(report: &HostReport) -> Markup {
     }
 }
 
-fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) -> Markup {
+fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) -> Html {
     let attempt = &explained.record;
     let came_back = report.came_back_before(attempt);
     let has_rules = report.has_rules;
@@ -262,7 +262,7 @@ fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) ->
     }
 }
 
-fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
+fn steps(attempt: &AttemptRecord, has_rules: bool) -> Html {
     html! {
         table.steps {
             thead { tr {
@@ -289,7 +289,7 @@ fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
 }
 
 /// Version and facts, and what the server was sent.
-fn details(details: &ServerDetails) -> Markup {
+fn details(details: &ServerDetails) -> Html {
     html! {
         @if let Some(at) = details.sent_at {
             details.attempt data-key="sent" {
@@ -305,7 +305,7 @@ fn details(details: &ServerDetails) -> Markup {
     }
 }
 
-fn value_table(values: &BTreeMap<String, String>) -> Markup {
+fn value_table(values: &BTreeMap<String, String>) -> Html {
     html! {
         table.pairs {
             tbody {
@@ -330,7 +330,7 @@ pub(super) fn next_try(host: &HostView) -> String {
 }
 
 /// How a helper run ended, with its output. The summary shows the last line unless `error` contains it.
-fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool, has_rules: bool) -> Markup {
+fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool, has_rules: bool) -> Html {
     let HelperRecord { ending, took_ms, stderr, .. } = helper;
     let ending =
         html! { (shown_cause("helper", has_rules)) " " (Text(ending)) " after " (short_span(*took_ms)) };

@@ -1,7 +1,7 @@
 //! Renders the list of hosts (`/hosts`): a fixed frame with the filters, and the table, which is sent again when
 //! it changes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{AttemptResult, HostState, PreflightResult, shown_cause};
 use quartermaster_actors::scheduler::{FleetOverview, HostView};
 use quartermaster_common::page::{Text, clock, count, span};
@@ -22,7 +22,7 @@ pub(in crate::web) fn hosts(
     overview: &FleetOverview,
     parts: &[Part],
     visitor: &Visitor,
-) -> Markup {
+) -> Html {
     let search = &list.query;
     let states = HostState::ALL.map(|state| (state.name(), state_label(state)));
     let state = search.state.map_or("", HostState::name);
@@ -65,7 +65,7 @@ pub(in crate::web) fn hosts(
 }
 
 /// A drop-down list with an additional option for any value.
-fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Markup {
+fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Html {
     html! {
         label {
             (label) " "
@@ -119,7 +119,7 @@ pub(in crate::web) fn hosts_parts(
 }
 
 /// A link that sorts by this column, or reverses its order.
-fn heading(list: &HostList, column: Column) -> Markup {
+fn heading(list: &HostList, column: Column) -> Html {
     let (direction, arrow) =
         if list.order.is_descending { ("descending", " ↓") } else { ("ascending", " ↑") };
     let direction = (column == list.order.column).then_some(direction);
@@ -132,7 +132,7 @@ fn heading(list: &HostList, column: Column) -> Markup {
     }
 }
 
-fn row(host: &HostView, marks: ServerMarks, has_rules: bool, has_networks: bool) -> Markup {
+fn row(host: &HostView, marks: ServerMarks, has_rules: bool, has_networks: bool) -> Html {
     html! {
         tr data-key=(Text(host.identity.as_str())) {
             th scope="row" { (host_link(host.identity.as_str())) }
@@ -148,7 +148,7 @@ fn row(host: &HostView, marks: ServerMarks, has_rules: bool, has_networks: bool)
 
 /// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
 /// not come back into service after a change.
-fn activity(host: &HostView, has_rules: bool) -> Markup {
+fn activity(host: &HostView, has_rules: bool) -> Html {
     let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
     let credential =
         host.credential.as_ref().filter(|credential| credential.stranded || credential.problem.is_some());

@@ -3,7 +3,7 @@
 //! Such a server is usually still `serving`, so its state alone would look healthy. Each mark is a word with a sign,
 //! and the state's dot loses its green.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{HostState, PreflightResult};
 use quartermaster_actors::scheduler::HostView;
 
@@ -29,7 +29,7 @@ impl ServerMarks {
     }
 
     /// The dot before the name of the state.
-    pub(crate) fn dot(self) -> Markup {
+    pub(crate) fn dot(self) -> Html {
         let class = match self.state {
             HostState::Serving if self.is_blocked => "bad",
             HostState::Serving if self.is_outdated => "outdated",
@@ -39,7 +39,7 @@ impl ServerMarks {
     }
 
     /// The marks after the name of the state.
-    pub(crate) fn badges(self) -> Markup {
+    pub(crate) fn badges(self) -> Html {
         html! {
             @if self.is_blocked { " " span.badge.small.bad { "✗ renewal blocked" } }
             @if self.is_outdated { " " span.badge.small.busy { "≠ outdated" } }

@@ -20,7 +20,7 @@ mod removed;
 mod reprovision;
 mod runbook;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::{Text, clock, document};
 
 pub(super) use self::admission::{invitations, invitations_parts};
@@ -75,7 +75,7 @@ pub(super) struct Shell<'a> {
 }
 
 impl Shell<'_> {
-    pub(super) fn page(&self, parts: &[Part], content: &Markup) -> Markup {
+    pub(super) fn page(&self, parts: &[Part], content: &Html) -> Html {
         let title = match (self.data, self.title) {
             (Some(data), "") => title(data),
             (_, title) => html! { (Text(title)) " · Quartermaster" },
@@ -101,7 +101,7 @@ impl Shell<'_> {
         document(&title, kind, &body)
     }
 
-    fn header(&self, data: &PageData, parts: &[Part]) -> Markup {
+    fn header(&self, data: &PageData, parts: &[Part]) -> Html {
         // The value of `aria-current`: a link leads to this page, to the section that it belongs to, or
         // elsewhere.
         let current = |link| match self.place {
@@ -146,7 +146,7 @@ impl Shell<'_> {
         }
     }
 
-    fn footer(&self) -> Markup {
+    fn footer(&self) -> Html {
         html! {
             footer {
                 @if let Some(data) = self.data {
@@ -167,22 +167,22 @@ impl Shell<'_> {
     }
 }
 
-fn table_head(columns: &[&str]) -> Markup {
+fn table_head(columns: &[&str]) -> Html {
     html! { thead { tr { @for column in columns { th scope="col" { (column) } } } } }
 }
 
 /// The hidden field with the CSRF token.
-pub(super) fn csrf(session: &LoginSession) -> Markup {
+pub(super) fn csrf(session: &LoginSession) -> Html {
     html! { input type="hidden" name="csrf" value=(Text(&session.csrf)); }
 }
 
 /// Finds a part by its ID; empty if it is missing.
-pub(super) fn part(parts: &[Part], id: &str) -> Markup {
-    parts.iter().find(|(known, _)| *known == id).map(|(_, html)| html.clone()).unwrap_or_default()
+pub(super) fn part(parts: &[Part], id: &str) -> Html {
+    parts.iter().find(|(known, _)| *known == id).map_or_default(|(_, html)| html.clone())
 }
 
 /// The login form, with the error of the previous attempt.
-pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
+pub(super) fn login(error: Option<&str>, who: &str) -> Html {
     html! {
         div.login {
             h1 { "Log in" }
@@ -206,7 +206,7 @@ pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
 }
 
 /// Takes the place of the login form if no token is configured.
-pub(super) fn create_token() -> Markup {
+pub(super) fn create_token() -> Html {
     html! {
         article.manual {
             h1 { "Create a token" }
@@ -222,7 +222,7 @@ pub(super) fn create_token() -> Markup {
 }
 
 /// A page with a heading and a message.
-pub(super) fn message(heading: &str, sentence: &str) -> Markup {
+pub(super) fn message(heading: &str, sentence: &str) -> Html {
     html! {
         div.message {
             h1 { (Text(heading)) }

@@ -1,6 +1,6 @@
 //! Renders the results of preflight checks: for all servers (`/outdated`), and the parts that other pages show too.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult};
 use quartermaster_common::page::{Text, count};
 
@@ -10,7 +10,7 @@ use super::{Part, host_link, part, table_head};
 /// Maximum number of groups on the page.
 const MAX_GROUPS: usize = 200;
 
-pub(super) fn badge(result: PreflightOutcome) -> Markup {
+pub(super) fn badge(result: PreflightOutcome) -> Html {
     let (class, label) = match result {
         PreflightOutcome::Same => ("good", "up to date"),
         PreflightOutcome::Differs => ("busy", "outdated"),
@@ -21,11 +21,11 @@ pub(super) fn badge(result: PreflightOutcome) -> Markup {
 }
 
 /// What a server would get in another form.
-pub(super) fn changes(preflight: &PreflightResult) -> Markup {
+pub(super) fn changes(preflight: &PreflightResult) -> Html {
     html! { @for change in &preflight.changes { div.why { code { (Text(change.to_string())) } } } }
 }
 
-pub(in crate::web) fn outdated(parts: &[Part]) -> Markup {
+pub(in crate::web) fn outdated(parts: &[Part]) -> Html {
     html! {
         h1 { "Outdated servers" }
         section id="outdated" aria-label="Servers by configuration drift" { (part(parts, "outdated")) }
@@ -65,7 +65,7 @@ pub(in crate::web) fn outdated_parts(
 }
 
 /// The row for servers with the same result.
-fn group_row(group: &PreflightGroup) -> Markup {
+fn group_row(group: &PreflightGroup) -> Html {
     let preflight = &group.preflight;
     html! {
         tr {

@@ -2,7 +2,7 @@
 //!
 //! The same functions render the first view and all updates.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{HostState, TrackerView, shown_cause};
 use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
@@ -22,7 +22,7 @@ pub(in crate::web) fn overview(
     visitor: &Visitor,
     range: Range,
     retried: Option<RetriedHosts>,
-) -> Markup {
+) -> Html {
     let failures = html! { div id="failures" { (part(parts, "failures")) } };
     html! {
         h1.unseen { "Fleet" }
@@ -81,7 +81,7 @@ pub(crate) struct PageData {
 }
 
 /// The ID of an HTML element and its content.
-pub(crate) type Part = (&'static str, Markup);
+pub(crate) type Part = (&'static str, Html);
 
 /// Renders all shared parts. With `admin`, they contain buttons, but never a CSRF token, because they are the
 /// same for all sessions.
@@ -102,7 +102,7 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
 }
 
 /// The title of the browser tab.
-pub(in crate::web) fn title(data: &PageData) -> Markup {
+pub(in crate::web) fn title(data: &PageData) -> Html {
     let (_, state) = badge(&data.status);
     let rate = grouped(data.rate.provisioned);
     let health_summary = health_summary(data);
@@ -128,7 +128,7 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
 }
 
 /// The badge in the header, and the instance's role in its cluster.
-fn state(data: &PageData) -> Markup {
+fn state(data: &PageData) -> Html {
     let (class, word) = badge(&data.status);
     // The health summary is about all servers and instances. If it finds a fault, the badge must not look good.
     let class = if class == "good" && health_summary(data).is_bad { "warn" } else { class };
@@ -150,11 +150,11 @@ fn state(data: &PageData) -> Markup {
     }
 }
 
-pub(crate) fn host_link(name: &str) -> Markup {
+pub(crate) fn host_link(name: &str) -> Html {
     html! { a.host href={ "/hosts/" (in_url(name)) } { (Text(name)) } }
 }
 
-fn rate(rate: Rate) -> Markup {
+fn rate(rate: Rate) -> Html {
     html! {
         span { span.key {} b { (grouped(rate.provisioned)) } " provisioned per minute" } " "
         span { span.key.failed {} b { (grouped(rate.failed)) } " failed per minute" }
@@ -192,7 +192,7 @@ const fn state_meaning(state: HostState) -> &'static str {
 }
 
 /// The number of hosts in each state, with the one that takes longest.
-fn states(data: &PageData) -> Markup {
+fn states(data: &PageData) -> Html {
     let fleet = &data.status.fleet;
     // Servers only wait to be let in on a site that checks which machine may have which name.
     let can_occur = |state: &HostState| *state != HostState::Pending || data.status.tracker.has_admission;
@@ -226,7 +226,7 @@ fn states(data: &PageData) -> Markup {
 }
 
 /// The canary limit, and when credentials expire.
-fn tracker(view: &TrackerView) -> Markup {
+fn tracker(view: &TrackerView) -> Html {
     let credentials = &view.credentials;
     let figures = [
         ("configuration revision", Some(view.revision.clone())),
@@ -246,7 +246,7 @@ fn tracker(view: &TrackerView) -> Markup {
 }
 
 /// A bar for each week in which the credentials of servers expire.
-fn expiry_by_week(view: &TrackerView) -> Markup {
+fn expiry_by_week(view: &TrackerView) -> Html {
     let credentials = &view.credentials;
     // Week 0 has the stranded servers: their credentials have expired, or they have not come back into
     // service after a change.
@@ -275,7 +275,7 @@ fn expiry_by_week(view: &TrackerView) -> Markup {
 }
 
 /// The host that takes longest in a state.
-fn longest(state: HostState, overview: &FleetOverview) -> Markup {
+fn longest(state: HostState, overview: &FleetOverview) -> Html {
     match (state, &overview.oldest_waiting, &overview.slowest_step) {
         (HostState::Waiting, Some(oldest), _) => {
             html! { "; longest " (span(oldest.waited_ms / 1000)) ": " (host_link(oldest.identity.as_str())) }
@@ -283,11 +283,11 @@ fn longest(state: HostState, overview: &FleetOverview) -> Markup {
         (HostState::Provisioning, _, Some(slowest)) => {
             html! { "; " (slowest_step(slowest, overview.has_rules)) ": " (host_link(slowest.identity.as_str())) }
         }
-        _ => Markup::default(),
+        _ => Html::default(),
     }
 }
 
-fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Markup {
+fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Html {
     html! {
         "slowest " code { (Text(shown_cause(&slowest.step, has_rules))) } " " (short_span(slowest.took_ms))
         @if slowest.tries > 1 { " (try " (slowest.tries) ")" }
@@ -310,7 +310,7 @@ fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
 }
 
 /// The state of the broker connection and of the actors.
-fn process(data: &PageData) -> Markup {
+fn process(data: &PageData) -> Html {
     let link = &data.status.link;
     let since = span(link.since_seconds);
     let last_error = link.last_error.as_deref().filter(|error| !error.is_empty());
@@ -341,7 +341,7 @@ fn process(data: &PageData) -> Markup {
 }
 
 /// The list of actors. It is folded while all of them run.
-fn actors(status: &StatusReport) -> Markup {
+fn actors(status: &StatusReport) -> Html {
     let is_any_down = status.actors.iter().any(|actor| actor.state != "running");
 
     html! {
@@ -364,6 +364,6 @@ fn actors(status: &StatusReport) -> Markup {
 }
 
 /// A list of names and values.
-pub(super) fn facts(facts: &[(&str, String)]) -> Markup {
+pub(super) fn facts(facts: &[(&str, String)]) -> Html {
     html! { dl.facts { @for (name, value) in facts { div { dt { (name) } dd { (Text(value)) } } } } }
 }

@@ -3,7 +3,7 @@
 //! One fault often appears in several places of a report: as a failure, in the preflight check, as a condition, and
 //! as the reason why the server is not renewed. The page has it once.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{
     ClockSkew, ConditionStatus, PreflightResult, RenewalCondition, detail_for, shown_cause,
 };
@@ -82,7 +82,7 @@ impl Problems {
     }
 
     /// `more` is shown below them.
-    pub(super) fn section(&self, more: &Markup) -> Markup {
+    pub(super) fn section(&self, more: &Html) -> Html {
         let is_bad = self.0.iter().any(|problem| problem.label.is_some());
         html! {
             @if !self.0.is_empty() {
@@ -101,8 +101,8 @@ impl Problems {
 }
 
 /// The last preflight check and the conditions, without what `problems` have said.
-pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
-    let Some(preflight) = &report.preflight else { return Markup::default() };
+pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Html {
+    let Some(preflight) = &report.preflight else { return Html::default() };
     let detail = detail_for(preflight, &report.host);
     let is_in_conditions = report.conditions.iter().any(|condition| say_the_same(&condition.detail, &detail));
     let is_new = !detail.is_empty() && !is_in_conditions && !problems.has(&detail);
@@ -122,7 +122,7 @@ pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
     }
 }
 
-fn condition(condition: &RenewalCondition, problems: &Problems) -> Markup {
+fn condition(condition: &RenewalCondition, problems: &Problems) -> Html {
     let class = match condition.status {
         ConditionStatus::True => "good",
         ConditionStatus::Unknown => "warn",
@@ -145,7 +145,7 @@ fn condition(condition: &RenewalCondition, problems: &Problems) -> Markup {
 }
 
 /// What to do about the failure, and about the renewal.
-pub(super) fn fixes(report: &HostReport) -> Markup {
+pub(super) fn fixes(report: &HostReport) -> Html {
     let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
     let preflight = report.preflight.as_ref();
     let failing_call = preflight.and_then(|preflight| preflight.reason).filter(|reason| reason.is_failure());

@@ -1,6 +1,6 @@
 //! Renders the removed machines (`/removed`), with a form that removes servers by a pattern.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::admission::RemovedMachine;
 use quartermaster_common::page::{Text, clock, count};
 
@@ -10,11 +10,11 @@ use super::{Part, csrf, part, table_head};
 use crate::api::{ChangeReport, ForgetPreview, RemovedReport, servers};
 use crate::web::access::Visitor;
 
-pub(super) fn revoke_choice() -> Markup {
+pub(super) fn revoke_choice() -> Html {
     flag("revoke", "Remove as", ["decommissioned", "stolen: revoke host key"])
 }
 
-pub(super) fn names(selected: &ForgetPreview) -> Markup {
+pub(super) fn names(selected: &ForgetPreview) -> Html {
     html! {
         @for name in &selected.names { " " code { (Text(name)) } }
         @if selected.names.len() < selected.hosts { " …" }
@@ -22,7 +22,7 @@ pub(super) fn names(selected: &ForgetPreview) -> Markup {
 }
 
 /// What a removal has done, or what its preview has found.
-fn result(change: &ChangeReport) -> Markup {
+fn result(change: &ChangeReport) -> Html {
     html! {
         @if let Some(selected) = &change.would_remove {
             p.notice role="status" { "This would remove " (servers(selected.hosts)) "." (names(selected)) }
@@ -48,7 +48,7 @@ pub(in crate::web) fn removed(
     report: &RemovedReport,
     visitor: &Visitor,
     change: Option<&ChangeReport>,
-) -> Markup {
+) -> Html {
     html! {
         h1 { "Removed machines" }
         @if let Some(change) = change { (result(change)) }
@@ -85,7 +85,7 @@ pub(in crate::web) fn removed_parts(report: &RemovedReport) -> Vec<Part> {
     vec![("removed", list)]
 }
 
-fn machine_row(machine: &RemovedMachine) -> Markup {
+fn machine_row(machine: &RemovedMachine) -> Html {
     html! {
         tr data-key=(Text(&machine.name)) {
             th scope="row" { (Text(&machine.name)) }

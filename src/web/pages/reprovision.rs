@@ -1,6 +1,6 @@
 //! Renders the answer to the button *Reprovision*: the preflight check, and a confirmation or the refusal.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{PreflightGroup, detail_for};
 use quartermaster_actors::renewal::ReprovisionReceipt;
 use quartermaster_common::page::{Text, in_url};
@@ -18,7 +18,7 @@ pub(in crate::web) fn reprovision(
     request: &Reprovision<'_>,
     report: &ChangeReport,
     session: &LoginSession,
-) -> Markup {
+) -> Html {
     let host = request.host;
     let planned = report.reprovision.as_ref();
     let to_confirm = accepted(report).filter(|receipt| receipt.plan.dry_run);
@@ -54,7 +54,7 @@ pub(in crate::web) fn reprovision(
     }
 }
 
-fn refusal(report: &ChangeReport) -> Markup {
+fn refusal(report: &ChangeReport) -> Html {
     let Some(receipt) = &report.reprovision else {
         return with_code(
             "No instance has accepted the request. `quartermaster status` shows which instance handles renewal.",
@@ -69,7 +69,7 @@ fn refusal(report: &ChangeReport) -> Markup {
     html! { @for group in &receipt.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
 }
 
-fn preflight(group: &PreflightGroup, receipt: &ReprovisionReceipt, host: &str) -> Markup {
+fn preflight(group: &PreflightGroup, receipt: &ReprovisionReceipt, host: &str) -> Html {
     let found = &group.preflight;
     html! {
         section id="rehearsal" aria-labelledby="rehearsal-title" {
@@ -87,7 +87,7 @@ fn preflight(group: &PreflightGroup, receipt: &ReprovisionReceipt, host: &str) -
 }
 
 /// What a confirmation leads to.
-fn consequence(receipt: &ReprovisionReceipt, report: &ChangeReport) -> Markup {
+fn consequence(receipt: &ReprovisionReceipt, report: &ChangeReport) -> Html {
     let shuts_down = receipt.preflight.iter().any(|group| group.preflight.shuts_down());
     // Some failures don't hold a call, because only the next one can show that they are corrected.
     let has_failed = receipt.preflight.iter().any(|group| group.preflight.would_fail());

@@ -2,14 +2,14 @@
 //!
 //! The text is a page of the manual, without its introduction.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_actors::model::{FailureReason, PreflightReason};
 
 use super::manual::{ManualPage, render};
 
 const SOURCE: &str = "docs/reasons.md";
 
-pub(in crate::web) fn runbooks() -> Markup {
+pub(in crate::web) fn runbooks() -> Html {
     html! {
         h1 { "Runbook" }
         @for reason in reasons() {
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn page_has_no_raw_markdown() {
-        let page = runbooks().0;
+        let page = runbooks().into_string();
 
         assert!(page.contains("<a href=\"/docs/rescue.md\">"), "{page}");
         for syntax in ["](", "`", "<p>- ", "<p>|"] {

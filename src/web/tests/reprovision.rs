@@ -58,7 +58,7 @@ async fn preflight_comes_first_and_nothing_is_forced() {
     let confirmed = confirmation(&shown).unwrap();
     assert_eq!(admin.press(&site, "confirmed=true&why=move").await.status, 200);
     assert_eq!(admin.press(&site, &confirmed).await.status, 400, "without a reason");
-    assert!(calls(&site).is_empty());
+    assert_eq!(calls(&site), [serde_json::Value::Null; 0]);
 
     let more = "field.force=true&reprovision.force=true&force=true&field.all=true&field.names=*&who=ann";
     let done = admin.press(&site, &format!("{confirmed}&why=move&{more}")).await;
@@ -80,7 +80,7 @@ async fn changed_preflight_needs_another_confirmation() {
         again.body.contains("the preflight check has changed") && again.body.contains("→ rome"),
         "{again:?}"
     );
-    assert!(calls(&site).is_empty());
+    assert_eq!(calls(&site), [serde_json::Value::Null; 0]);
 
     let confirmed = confirmation(&again).unwrap();
     assert_eq!(admin.press(&site, &format!("{confirmed}&why=move")).await.status, 303);
@@ -119,7 +119,7 @@ async fn refusal_has_reason_and_fix_but_no_confirmation() {
         assert_eq!((page.status, confirmation(&page)), (409, None));
         assert!(expected.iter().all(|words| page.body.contains(words)), "{page:?}");
     }
-    assert!(calls(&site).is_empty());
+    assert_eq!(calls(&site), [serde_json::Value::Null; 0]);
     site.close().await;
 }
 

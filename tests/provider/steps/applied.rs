@@ -61,13 +61,13 @@ fn failure_undoes_steps_by_default() {
         "undone a",
         "failed: step bad",
     ]);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
     assert_eq!(lines(&site.record()).last().unwrap()["status"], "failed");
     std::fs::remove_file(site.record()).unwrap();
     site.run(&["steps", "apply", "steps.yaml", "--keep"]).ended(1);
     assert_eq!(site.things(), ["id-a"]);
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
     site.steps(&steps(", on_failure: ignore"));
     site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["failed bad", "ok c ("]);
     assert_eq!(site.things(), ["id-a", "id-c"]);
@@ -141,7 +141,7 @@ fn validation_precedes_first_step() {
         (&asked["attrs"]["name"], &asked["attrs"]["size"], &asked["unknown"]),
         (&serde_json::Value::Null, &5.into(), &serde_json::json!([["name"]]))
     );
-    assert!(site.records().is_empty());
+    assert_eq!(site.records(), Vec::<std::path::PathBuf>::new());
     site.says("diagnostics", r#"[{"severity":"warning","path":[],"message":"odd"}]"#);
     site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["warning: `steps.before[0].attrs`: odd"]);
 }

@@ -28,7 +28,7 @@ fn signal_cancels_and_undoes_steps() {
         applied.says(&["failed b: cancelled: stopped", "undone a", "interrupted"]);
         assert!(!applied.out.contains("run c"), "{applied:?}");
         assert_eq!(site.asked("cancelled"), 1);
-        assert!(site.things().is_empty());
+        assert_eq!(site.things(), [""; 0]);
         site.undo().ended(0).says(&["nothing left"]);
     }
 }
@@ -43,7 +43,7 @@ fn finished_steps_can_be_kept() {
     running.end().ended(1);
     assert_eq!(site.things(), ["id-a"]);
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn ignored_cancel_leaves_outcome_unknown() {
         "undone a",
         "interrupted",
     ]);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ impl StepsFolder {
     pub fn things(&self) -> Vec<String> {
         let things: Value = serde_json::from_str(&self.read("bin/things.json")).unwrap_or_default();
         let mut names: Vec<String> =
-            things.as_object().map(|things| things.keys().cloned().collect()).unwrap_or_default();
+            things.as_object().map_or_default(|things| things.keys().cloned().collect());
         names.sort();
         names
     }

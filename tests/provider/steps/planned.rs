@@ -20,7 +20,7 @@ fn plan_shows_steps_without_running() {
         "can be undone by the provider",
     ]);
     assert_eq!((site.asked("schema"), site.asked("start"), site.asked("configure")), (1, 0, 0));
-    assert!(site.records().is_empty());
+    assert_eq!(site.records(), Vec::<std::path::PathBuf>::new());
     let json = site.run(&["steps", "plan", "steps.yaml", "--json"]).ended(0);
     let json: serde_json::Value = serde_json::from_str(&json.out).unwrap();
     assert_eq!(json["steps"][0]["attrs"]["size"]["expression"], "${server.facts.size}");

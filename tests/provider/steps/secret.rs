@@ -76,7 +76,7 @@ fn secrets_are_hidden_everywhere() {
         let undone = site
             .run(&["steps", "undo", record.to_str().unwrap(), "--trace-wire", "trace", "--debug"])
             .ended(0);
-        assert!(site.things().is_empty());
+        assert_eq!(site.things(), [""; 0]);
         nowhere(&site, "undo", &[&undone.out, &undone.err]);
         fs::remove_file(record).unwrap();
     }

@@ -21,7 +21,7 @@ fn undo_runs_once_newest_first() {
         .map(|call| call["attrs"]["id"].clone())
         .collect();
     assert_eq!(ids, ["id-b-id-a", "id-a"]);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
     assert_eq!(site.words()[6..], ["undoing", "undo_sent", "undone", "undo_sent", "undone", "end"]);
     let before = site.calls().len();
     site.undo().ended(0).says(&["nothing left to undo"]);
@@ -43,7 +43,7 @@ fn undo_accepts_missing_retries_failed() {
     ]);
     assert_eq!(site.things(), ["id-b-id-a"]);
     site.undo().ended(0).says(&["undone b"]);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_failed_undo_is_retried() {
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("undo_fails", "1");
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_changed_schema_must_be_accepted() {
     site.undo().ended(1).says(&["has changed (now version 2.0.0, recorded version 1.0.0)"]);
     assert_eq!(site.things().len(), 2);
     site.run(&["steps", "undo", site.record().to_str().unwrap(), "--accept-changes"]).ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_new_version_alone_is_no_change() {
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("more", r#"{"version":"2.0.0"}"#);
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn missing_provider_is_named() {
     // Only the providers are needed.
     site.write("moved.yaml", file.split("steps:\n").next().unwrap());
     site.run(&["steps", "undo", record.to_str().unwrap(), "--file", "moved.yaml"]).ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]

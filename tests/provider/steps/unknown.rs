@@ -29,7 +29,7 @@ fn unknown_outcome_is_looked_up() {
     site.run(&["steps", "apply", "steps.yaml"]).ended(0).says(&["ok a ("]);
     assert_eq!((site.asked("execute"), site.asked("lookup")), (1, 1));
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn idempotent_action_is_repeated() {
     assert_eq!(site.asked("execute"), 2);
     assert_eq!(site.words(), ["began", "sent", "sent", "ok", "end"]);
     site.undo().ended(0);
-    assert!(site.things().is_empty());
+    assert_eq!(site.things(), [""; 0]);
 }
 
 #[test]

@@ -98,7 +98,7 @@ fn token_terms(life: i64) -> TokenTerms {
 
 /// The line of the helper that selects this broker.
 fn assignment(broker: Option<&str>) -> String {
-    broker.map(|url| format!("broker={url}")).unwrap_or_default()
+    broker.map_or_default(|url| format!("broker={url}"))
 }
 
 /// The helper's file, with the edits that the rules would have.

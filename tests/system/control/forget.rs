@@ -26,7 +26,7 @@ async fn dry_run_names_and_keeps() {
         assert_eq!((ran.code, ran.out.as_str()), (Some(0), expected), "{ran:?}");
     }
     assert_eq!(serving().await, 3);
-    assert!(instance.audited().is_empty());
+    assert_eq!(instance.audited(), [serde_json::Value::Null; 0]);
 
     assert_eq!(operation(&["forget", "web*", "--server", &url]).await.code, Some(2), "it needs a reason");
     assert!(

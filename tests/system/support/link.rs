@@ -45,7 +45,11 @@ impl TestCredentials {
     pub fn set_tls(&self, authority: &Authority, own: Option<&Issued>) {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-        let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        let builder = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let config = match own {
             None => builder.with_no_client_auth(),
             Some(own) => {

@@ -39,7 +39,7 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     browser.until("#verdict", "2 of 4 machines need attention").await;
     browser.until("#findings", "offline last seen").await;
     assert_eq!(browser.value("document.activeElement.className").await, "brand", "updates keep the focus");
-    assert!(browser.complaints().await.is_empty());
+    assert_eq!(browser.complaints().await, [""; 0]);
     browser.save_every_look("mesh").await;
     for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {
         browser.looks(width, height, scheme).await;

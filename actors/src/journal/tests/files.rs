@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quartermaster_proto::choria::identity::Identity;
-use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
+use redb::{
+    BackendError, Database, ReadableDatabase as _, ReadableTable as _, StorageBackend, TableDefinition,
+};
 
 use crate::journal::attempts::{AttemptRecord, HistoryLimits};
 use crate::journal::entry::{AttemptStarted, SavedServer, SavedState, ServerHistory, Unfinished};
@@ -192,7 +194,7 @@ fn rows_of_a_newer_version_are_kept_and_count_as_unknown_and_the_rest_is_used() 
     assert_eq!(found.hosts[2].server.state, SavedState::Failed { since_ms: NOW });
     let left = found.hosts[2].steps.as_ref().unwrap().left();
     assert!(left.iter().any(|left| left.step == "ip" && left.asks_operator()), "{left:?}");
-    assert!(found.only_steps.is_empty());
+    assert_eq!(found.only_steps, []);
 
     // The copies are kept even if the original rows are overwritten.
     drop(journal);
@@ -279,25 +281,29 @@ struct FullDisk {
 }
 
 impl FullDisk {
-    fn room(&self) -> io::Result<()> {
-        if self.is_full.load(Ordering::SeqCst) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    fn room(&self) -> Result<(), BackendError> {
+        if self.is_full.load(Ordering::SeqCst) {
+            Err(io::Error::from(io::ErrorKind::StorageFull).into())
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl StorageBackend for FullDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.under.len()
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.under.read(offset, out)
     }
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.room().and_then(|()| self.under.set_len(len))
     }
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.room().and_then(|()| self.under.sync_data())
     }
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.room().and_then(|()| self.under.write(offset, data))
     }
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use quartermaster_proto::choria::identity::Identity;
-use redb::{Database, ReadableDatabase as _, WriteTransaction};
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 use serde_json::{Value, json};
 
 use crate::journal::state_dir::{FILE, StateDirectory};

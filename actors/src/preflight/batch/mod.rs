@@ -106,7 +106,7 @@ impl CheckedServer<'_> {
 
     /// Warnings about the action policies in the new configuration, and about unknown ones that it would replace.
     fn policy_warnings(&self) -> Vec<String> {
-        let mut warnings = self.reply.as_ref().map(policy_findings).unwrap_or_default();
+        let mut warnings = self.reply.as_ref().map_or_default(policy_findings);
 
         // Whether we have sent the server action policies, and would send some now. `None` means unknown.
         let has_ours = self.snapshot.as_ref().map(|snapshot| snapshot.sent.has_policies());
@@ -414,8 +414,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Fails if the configuration would take the server out of our reach.
     fn check_departure(&self, server: &mut CheckedServer<'_>, reply: &HelperReply) -> Result<(), Problem> {
-        let present =
-            server.snapshot.as_ref().map(|snapshot| snapshot.sent.broker_settings()).unwrap_or_default();
+        let present = server.snapshot.as_ref().map_or_default(|snapshot| snapshot.sent.broker_settings());
         let directory = self.site.network.directory();
         // A server that is in an unmonitored network already can't leave our reach.
         let is_in_reach = !directory.place(present).is_unmonitored;

@@ -60,8 +60,7 @@ impl Forecaster {
             // A renamed server's snapshot is encrypted for the name in `way_back`.
             self.store.snapshots().open(record.rollback_identity().unwrap_or(host), record.snapshot.as_ref()?)
         });
-        let mut present =
-            snapshot.as_ref().map(|snapshot| snapshot.sent.broker_settings()).unwrap_or_default();
+        let mut present = snapshot.as_ref().map_or_default(|snapshot| snapshot.sent.broker_settings());
         present.brokers =
             present.brokers.or_else(|| record.as_ref()?.placement.undeclared_brokers.as_deref());
 

@@ -116,10 +116,7 @@ impl RosterEntry {
 impl Roster {
     /// The step log of a server; created if there is none.
     pub(crate) fn step_log(&mut self, identity: &Identity) -> StepLog {
-        self.hosts
-            .get_mut(identity)
-            .map(|entry| entry.steps.get_or_insert_default().clone())
-            .unwrap_or_default()
+        self.hosts.get_mut(identity).map_or_default(|entry| entry.steps.get_or_insert_default().clone())
     }
 
     /// Returns and clears the servers whose provider steps are finished, so that the `Scheduler` can delete their

@@ -206,7 +206,7 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
 fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back() {
     let (mut roster, now, attempt_id) = in_attempt();
     roster.finish(attempt_id, AttemptOutcome::Provisioned, now, 0.5);
-    assert!(roster.take_finished_steps().is_empty());
+    assert_eq!(roster.take_finished_steps(), []);
     assert!(roster.confirm(&id(), now).is_some());
     assert_eq!(roster.take_finished_steps(), [id()]);
 
@@ -240,7 +240,7 @@ fn after_a_failed_attempt_an_event_alone_does_not_end_what_is_to_be_taken_back()
         assert!(roster.confirm(&id(), now).is_none());
         roster.note_end(attempt_id, lost, None);
         roster.finish(attempt_id, failed(Step::After), now, 0.5);
-        assert!(roster.take_finished_steps().is_empty());
+        assert_eq!(roster.take_finished_steps(), []);
         assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
         (roster, now)
     };
@@ -271,7 +271,7 @@ fn an_attempt_that_is_gone_on_with_keeps_its_steps() {
     let later = now + Duration::from_secs(119);
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
-    assert!(roster.take_finished_steps().is_empty());
+    assert_eq!(roster.take_finished_steps(), []);
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn another_instances_success_leaves_what_was_done_here_and_names_it() {
 fn a_lost_lead_keeps_what_is_to_be_taken_back() {
     let (mut roster, now, attempt_id) = in_attempt();
     roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
-    assert!(roster.forget_idle(now).is_empty());
+    assert_eq!(roster.forget_idle(now), []);
     let later = now + 5 * MINUTE;
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
@@ -386,7 +386,7 @@ fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps
     let (mut roster, now) = given_up_unanswered();
     roster.retry(&id(), now);
     assert!(matches!(roster.admit_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
-    assert!(roster.take_finished_steps().is_empty());
+    assert_eq!(roster.take_finished_steps(), []);
 
     let (mut roster, now) = given_up_unanswered();
     roster.confirm(&id(), now);
@@ -401,5 +401,5 @@ fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
     assert!(roster.admit_unfinished(later).is_none(), "it has gone, but may start with its configuration");
-    assert!(roster.take_finished_steps().is_empty());
+    assert_eq!(roster.take_finished_steps(), []);
 }

@@ -165,7 +165,7 @@ impl ServerStore {
             // Until it is configured, a server that is being moved can only answer in its old network.
             let record =
                 record.map(|record| if record.is_in_attempt() { record.before_attempt() } else { record });
-            record.map(|record| record.placement.clone()).unwrap_or_default()
+            record.map_or_default(|record| record.placement.clone())
         };
         match self.settings.directory.network_of(&placement) {
             Some(_) if placement.is_unmonitored => PingResult::Silent,

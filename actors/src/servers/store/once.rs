@@ -108,9 +108,8 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
         return None;
     }
 
-    let outstanding_steps = |record: &ServerRecord| {
-        record.once.as_ref().map(|once| once.outstanding().clone()).unwrap_or_default()
-    };
+    let outstanding_steps =
+        |record: &ServerRecord| record.once.as_ref().map_or_default(|once| once.outstanding().clone());
     let has_other_outstanding = outstanding_steps(other) != outstanding_steps(own);
     other.once.clone_from(&own.once);
 

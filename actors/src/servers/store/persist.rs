@@ -49,8 +49,7 @@ impl ServerStore {
         let journal = &self.settings.journal;
         let state = &mut *self.lock_mut();
 
-        let stored: OperatorOrders =
-            journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
+        let stored: OperatorOrders = journal.values(ORDERS).pop().map_or_default(|(_, orders)| orders);
         state.change_orders(|orders| {
             *orders = stored;
             // Records from before this time may be outdated, and their servers have to be verified again.

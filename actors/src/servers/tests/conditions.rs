@@ -106,7 +106,7 @@ fn gaps_after(change: impl FnOnce(&mut Case)) -> Vec<(Kind, ConditionStatus, &'s
 
 #[test]
 fn each_condition_needs_its_own_attestation() {
-    assert!(Case::new().gaps().is_empty());
+    assert_eq!(Case::new().gaps(), []);
 
     for kind in CHECKED {
         let gaps = gaps_after(|case| case.checks().observed.retain(|observed| *observed != kind));

@@ -140,7 +140,7 @@ impl SimulatedTracker {
 
     fn place_of(&self, number: usize) -> (RecordPhase, String) {
         let store = &self.tracker().store;
-        let network = store.network_of(&host(number)).map(String::from).unwrap_or_default();
+        let network = store.network_of(&host(number)).map_or_default(String::from);
         (store.lock().records.phase(&host(number)).unwrap(), network)
     }
 

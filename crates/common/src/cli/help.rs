@@ -46,7 +46,7 @@ pub(super) fn with_examples(command: Command, name: &str, mut examples: Vec<&str
 
     let width = EXAMPLE_WIDTH.min(width());
     let examples: Vec<_> = examples.into_iter().map(|line| continued(line, width)).collect();
-    let notes = command.get_after_help().map(|notes| format!("\n\n{notes}")).unwrap_or_default();
+    let notes = command.get_after_help().map_or_default(|notes| format!("\n\n{notes}"));
     command.after_help(format!("Examples:\n{}{notes}", examples.join("\n")))
 }
 
@@ -142,7 +142,7 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
 
     let command = named_command(&program, arguments);
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     let usage = command.clone().render_usage().to_string();
     let usage: String =
         usage.replacen("Usage:", "", 1).lines().map(|line| hanging("Usage: ", line)).collect();
@@ -176,7 +176,7 @@ fn list_of_groups(program: &Command, examples: &str) -> String {
 
 /// Empty if the command has none.
 fn first_example(command: &Command) -> String {
-    let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after = command.get_after_help().map_or_default(ToString::to_string);
     let Some(examples) = after.strip_prefix("Examples:\n") else { return String::new() };
 
     let mut text = "Example:\n".to_owned();
@@ -192,7 +192,7 @@ fn first_example(command: &Command) -> String {
 /// Name and description of the subcommands, arguments and options. Those that the command shares with others
 /// have a heading or are global, and are left out unless they are required.
 fn entries(command: &Command) -> Vec<(String, String)> {
-    let describe = |text: Option<&StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+    let describe = |text: Option<&StyledStr>| text.map_or_default(ToString::to_string);
     let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
     let subcommands = subcommands.map(|sub| (sub.get_name().to_owned(), describe(sub.get_about())));
 

@@ -70,17 +70,13 @@ impl std::fmt::Display for Fault {
     /// `file:line: key: what; help`
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(file) = &self.file {
-            let line = self.place.map(|place| format!(":{}", place.line)).unwrap_or_default();
+            let line = self.place.map_or_default(|place| format!(":{}", place.line));
             write!(out, "{}{line}: ", file.display())?;
         }
 
-        let key = self.key.as_ref().map(|key| format!("`{key}`: ")).unwrap_or_default();
-        let help = self
-            .help
-            .as_ref()
-            .filter(|help| !help.is_empty())
-            .map(|help| format!("; {help}"))
-            .unwrap_or_default();
+        let key = self.key.as_ref().map_or_default(|key| format!("`{key}`: "));
+        let help =
+            self.help.as_ref().filter(|help| !help.is_empty()).map_or_default(|help| format!("; {help}"));
         write!(out, "{key}{}{help}", self.what)
     }
 }

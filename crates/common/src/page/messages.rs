@@ -1,6 +1,6 @@
 //! Shows the commands and names in messages as code.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{MAX_TEXT, Text};
 
@@ -8,7 +8,7 @@ use super::{MAX_TEXT, Text};
 const MAX_TIME: usize = "(2000-01-01T00:00:00Z),".len();
 
 /// A browser breaks lines after hyphens, so the words that `is_whole` selects are marked.
-fn words(text: &str, is_whole: fn(&str) -> bool) -> Markup {
+fn words(text: &str, is_whole: fn(&str) -> bool) -> Html {
     html! {
         @for (at, word) in text.split(' ').enumerate() {
             @if at > 0 { " " }
@@ -22,13 +22,13 @@ fn is_date(word: &str) -> bool {
     year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit()) && word.len() <= MAX_TIME
 }
 
-fn code(text: &str) -> Markup {
+fn code(text: &str) -> Html {
     html! { code { (words(text, |word| word.starts_with("--"))) } }
 }
 
 /// Advice on how to fix a problem. All from the first name of a known program on is shown as a command,
 /// unless backticks already mark the code there, or the text must be truncated as a whole.
-pub fn fix(text: &str) -> Markup {
+pub fn fix(text: &str) -> Html {
     let programs = ["systemctl ", "quartermaster ", "quartermaster-mesh "];
     let start = programs.into_iter().filter_map(|program| text.find(program)).min();
     match start.and_then(|at| text.split_at_checked(at)) {
@@ -41,7 +41,7 @@ pub fn fix(text: &str) -> Markup {
 
 /// A message, with the parts between backticks as code. It stays plain text if a backtick has no partner, or
 /// if it must be truncated.
-pub fn with_code(text: &str) -> Markup {
+pub fn with_code(text: &str) -> Html {
     if text.len() > MAX_TEXT || text.matches('`').count() % 2 == 1 {
         return html! { (Text(text)) };
     }
@@ -69,14 +69,14 @@ mod tests {
             ("ended 2026-12-30T00:53:28Z, x", "ended <span class=\"whole\">2026-12-30T00:53:28Z,</span> x"),
             ("2026-a-very-long-name.example.net", "2026-a-very-long-name.example.net"),
         ] {
-            assert_eq!(fix(text).0, expected);
+            assert_eq!(fix(text).into_string(), expected);
         }
     }
 
     #[test]
     fn long_messages_are_truncated() {
         for piece in ["`a` ", "quartermaster a "] {
-            assert!(fix(&piece.repeat(MAX_TEXT)).0.len() < MAX_TEXT + 30);
+            assert!(fix(&piece.repeat(MAX_TEXT)).into_string().len() < MAX_TEXT + 30);
         }
     }
 }

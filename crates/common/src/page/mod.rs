@@ -6,7 +6,7 @@ mod messages;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use maud::{DOCTYPE, Markup, Render, html};
+use maud::{DOCTYPE, Html, Output, ToHtml, html};
 use quartermaster_kit::text::is_unsafe;
 use quartermaster_kit::time::rounded;
 
@@ -23,14 +23,16 @@ const MAX_TEXT: usize = 4 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub struct Text<T>(pub T);
 
-impl<T: AsRef<str>> Render for Text<T> {
-    fn render_to(&self, out: &mut String) {
-        escape(self.0.as_ref(), out);
+impl<T: AsRef<str>> ToHtml for Text<T> {
+    fn append_html_to(&self, output: &mut Output) {
+        let mut escaped = String::new();
+        escape(self.0.as_ref(), &mut escaped);
+        output.push_already_escaped(&escaped);
     }
 }
 
 /// A whole page with the head that all pages share. `kind` tells the page's script what to do.
-pub fn document(title: &Markup, kind: &str, body: &Markup) -> Markup {
+pub fn document(title: &Html, kind: &str, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     fn shows(text: &str, expected: &str) {
-        assert_eq!(html! { b title=(Text(text)) {} }.0, format!("<b title=\"{expected}\"></b>"));
+        assert_eq!(html! { b title=(Text(text)) {} }.into_string(), format!("<b title=\"{expected}\"></b>"));
     }
 
     #[test]
@@ -152,7 +154,10 @@ mod tests {
     #[test]
     fn a_long_value_is_cut_between_characters() {
         let long = "é".repeat(MAX_TEXT);
-        assert_eq!(Text(long).render().0, format!("{}… ({MAX_TEXT} bytes more)", "é".repeat(MAX_TEXT / 2)));
+        assert_eq!(
+            Text(long).to_html().into_string(),
+            format!("{}… ({MAX_TEXT} bytes more)", "é".repeat(MAX_TEXT / 2))
+        );
     }
 
     #[test]

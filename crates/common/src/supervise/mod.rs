@@ -138,7 +138,7 @@ impl MonitoredChild {
         self.abandon(ChildState::Waiting { delay });
         self.permit = None;
 
-        let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
+        let detail = detail.map_or_default(|detail| format!(" ({detail})"));
         self.status.last_decision = if delay.is_zero() {
             format!("{cause} after a stable run: restarting immediately{detail}")
         } else {

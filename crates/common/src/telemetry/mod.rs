@@ -172,7 +172,7 @@ impl Telemetry {
 
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let what = panic.payload_as_str().unwrap_or_default();
-    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    let place = panic.location().map_or_default(ToString::to_string);
     tracing::error!(component = "panic", place, "A part of the program failed unexpectedly: {what}");
 
     // A panic of the main thread ends the process. The log may be a file, so also report it on standard

@@ -169,7 +169,6 @@ pub fn say(text: &str) {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
 

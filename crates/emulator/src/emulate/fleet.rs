@@ -130,7 +130,11 @@ pub struct Fleet {
 impl Fleet {
     /// Starts the fleet on the current Tokio runtime. The servers connect, subscribe and announce themselves
     /// in the background, and wait for the broker if it isn't running yet.
-    #[expect(clippy::unused_async, reason = "must be called inside a runtime, and callers await the start")]
+    #[expect(
+        clippy::unused_async,
+        clippy::unused_async_trait_impl,
+        reason = "must be called inside a runtime, and callers await the start"
+    )]
     pub async fn start(settings: EmulatorSettings) -> Result<Self, FleetError> {
         serde_json::from_str::<BTreeMap<String, &RawValue>>(&settings.facts).map_err(FleetError::Facts)?;
         if settings.brokers.is_empty() {
@@ -391,7 +395,7 @@ mod tests {
     use super::*;
 
     fn check(format: &str, expected: &str) {
-        let names = identities(format, 12).map(|all| all.last().map(ToString::to_string).unwrap_or_default());
+        let names = identities(format, 12).map(|all| all.last().map_or_default(ToString::to_string));
         assert_eq!(names.unwrap_or_else(|error| error.to_string()), expected);
     }
 

@@ -369,7 +369,7 @@ impl GroupTask {
     ) -> Result<(), FleetConnectError> {
         let actions = {
             let mut servers = self.group.servers.lock();
-            servers.get_mut(position).map(run).unwrap_or_default()
+            servers.get_mut(position).map_or_default(run)
         };
         for action in actions {
             match action {

@@ -161,7 +161,7 @@ pub(super) enum ReplyChange {
 impl Malformation {
     /// As used by `--fault`.
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value().map_or_default(|value| value.get_name().to_owned())
     }
 
     /// The only action in whose replies it can occur; `None` for all actions.
@@ -295,7 +295,7 @@ impl Malformation {
             Self::CsrBadProof => Outputs("gencsr", |outputs| {
                 let request =
                     outputs.get("csr").and_then(Value::as_str).and_then(|text| pem::parse(text).ok());
-                let mut der = request.map(pem::Pem::into_contents).unwrap_or_default();
+                let mut der = request.map_or_default(pem::Pem::into_contents);
                 // The signature is the last field of the request.
                 if let Some(byte) = der.last_mut() {
                     *byte ^= 1;

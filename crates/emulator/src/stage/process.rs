@@ -115,7 +115,7 @@ impl ChildProcess {
 
     /// The CPU time of all its descendants that still run, and of their children that have ended.
     pub(crate) fn running_children_cpu(&self) -> Duration {
-        let mut unvisited = self.child.id().map(children_of).unwrap_or_default();
+        let mut unvisited = self.child.id().map_or_default(children_of);
         let mut total = Duration::ZERO;
         while let Some(pid) = unvisited.pop() {
             total += Usage::of(pid).map_or(Duration::ZERO, |usage| usage.cpu + usage.children_cpu);

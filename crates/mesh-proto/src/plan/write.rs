@@ -100,7 +100,7 @@ impl<'a> CheckOut<'a> {
     /// Takes the mode out of the attributes if the file has a command.
     fn new(validators: &'a Validators, path: Option<&String>, attributes: &mut Attributes) -> Option<Self> {
         let validate = validators.get(path?)?;
-        let mode = attributes.mode.take().map(|mode| mode.to_string()).unwrap_or_default();
+        let mode = attributes.mode.take().map_or_default(|mode| mode.to_string());
         Some(Self { mode: format!("{mode}{MODE_SUFFIX}"), validate })
     }
 }

@@ -33,7 +33,7 @@ fn rendered(format: &str, template: &str) -> Result<String, String> {
     };
     let value = |found: &Placeholder| {
         let text = VALUES.iter().find(|(name, _)| *name == found.name);
-        text.map(|(_, text)| Value::stored(&Json::read(text).unwrap()).unwrap()).unwrap_or_default()
+        text.map_or_default(|(_, text)| Value::stored(&Json::read(text).unwrap()).unwrap())
     };
     let values: Vec<Value> = source.template.placeholders().map(value).collect();
     source

@@ -282,7 +282,7 @@ fn parse_template(
         (parsed.map_err(|error| CheckError::Filter { template, error })?, None)
     };
 
-    let path = file.map(|file| file.path.clone()).unwrap_or_default();
+    let path = file.map_or_default(|file| file.path.clone());
     Ok(ParsedTemplate { name: name.to_owned(), template: parsed, jinja, format, managed, path })
 }
 

@@ -21,7 +21,7 @@ struct Markers {
 impl Markers {
     fn new(managed: &Managed, module: &str) -> Self {
         let comment = managed.comment.as_deref().unwrap_or_default();
-        let tail = managed.comment_end.as_ref().map(|end| format!(" {end}")).unwrap_or_default();
+        let tail = managed.comment_end.as_ref().map_or_default(|end| format!(" {end}"));
         let prefixes = ["begin", "end"].map(|word| format!("{comment} quartermaster {word} "));
         let [begin, end] = prefixes.clone().map(|start| format!("{start}{module}{tail}"));
         Self { begin, end, prefixes }

@@ -239,7 +239,7 @@ impl Syntax for TomlSyntax {
         if let Some(at) = tables.iter().rposition(|table| table.form == NodeForm::Inline) {
             let key = dotted(tables.iter().skip(at + 1).copied().chain([new.node]));
             let member = format!("{key} = {}", inline(new));
-            return Ok(tables.get(at).map(|table| table.add_inline(map.text, &member)).unwrap_or_default());
+            return Ok(tables.get(at).map_or_default(|table| table.add_inline(map.text, &member)));
         }
 
         let mut edits = Vec::new();

@@ -268,7 +268,7 @@ impl Values<'_> {
             StoredValue::Bound(served) => stored(served.get(key)),
             StoredValue::Secret(value) => Ok(value.clone()),
             StoredValue::Items(items) => {
-                let text = self.collected(want).map(|plan| join(plan, items)).unwrap_or_default();
+                let text = self.collected(want).map_or_default(|plan| join(plan, items));
                 Ok(Value::bytes(text.into_bytes()))
             }
             StoredValue::Consumers(consumers) => Ok(self.consumers(consumers, skipped)),
@@ -300,7 +300,7 @@ impl Values<'_> {
         for consumer in consumers {
             // The vault's name of the credential that both sides share. `None` if the consumer has none.
             let name = consumer.pair();
-            let credential = name.as_ref().map(SecretName::to_string).unwrap_or_default();
+            let credential = name.as_ref().map_or_default(SecretName::to_string);
             let value = match name {
                 Some(name) => self.credential(name),
                 None => Ok(""),

@@ -116,7 +116,7 @@ impl Authority {
 
     /// The last certificate of its chain, which others have to trust, in PEM.
     pub fn anchor(&self) -> String {
-        self.chain.last().map(|der| armour(der)).unwrap_or_default()
+        self.chain.last().map_or_default(|der| armour(der))
     }
 
     /// Whether its chain allows another authority below it.

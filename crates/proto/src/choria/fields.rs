@@ -10,7 +10,7 @@ const MAX_PATH: usize = 60;
 
 /// A field is missing, repeated or of the wrong type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{problem}", path.as_ref().map(|path| format!("`{path}`: ")).unwrap_or_default())]
+#[error("{}{problem}", path.as_ref().map_or_default(|path| format!("`{path}`: ")))]
 pub struct FieldError {
     /// Such as `permissions.streams`. `None` for a problem of the whole object.
     pub path: Option<String>,

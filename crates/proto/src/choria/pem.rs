@@ -39,7 +39,7 @@ pub enum PemError {
     /// Nothing usable was found, and this block may be the reason.
     #[error("the PEM block that begins in line {line} is damaged")]
     Damaged { line: usize },
-    #[error("it does not contain a {wanted} in PEM{}", found.as_ref().map(|label| format!(", but `{label}`")).unwrap_or_default())]
+    #[error("it does not contain a {wanted} in PEM{}", found.as_ref().map_or_default(|label| format!(", but `{label}`")))]
     Missing {
         wanted: &'static str,
         /// The label of the first block.

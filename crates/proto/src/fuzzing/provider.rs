@@ -70,7 +70,7 @@ pub(crate) fn provider_schema(bytes: &[u8]) {
             assert!(again.is_ok_and(|again| again.value == schema
                 && again.value.to_value().to_canonical() == schema.to_value().to_canonical()));
 
-            assert!(schema.differences(&schema).is_empty());
+            assert_eq!(schema.differences(&schema), [""; 0]);
             assert!(
                 !schema.to_text().contains(|character: char| character.is_control() && character != '\n')
             );
@@ -127,15 +127,15 @@ pub(crate) fn provider_value(bytes: &[u8]) {
 
     assert!(serde_json::from_str::<IgnoredAny>(text).is_ok(), "read by us alone: {text:?}");
     for json in [value.to_json(), value.to_canonical().to_string()] {
-        assert!(
-            Value::from_json(&json, &Limits { max_bytes: usize::MAX, ..Limits::PROVIDER })
-                == Ok(value.clone())
+        assert_eq!(
+            Value::from_json(&json, &Limits { max_bytes: usize::MAX, ..Limits::PROVIDER }),
+            Ok(value.clone())
         );
     }
 
     for ty in TYPES.iter().filter_map(|ty| ty.parse::<Type>().ok()) {
         match validate(&ty, &value) {
-            Ok(converted) => assert!(validate(&ty, &converted) == Ok(converted)),
+            Ok(converted) => assert_eq!(validate(&ty, &converted), Ok(converted)),
             Err(complaints) => complaints.iter().for_each(|complaint| assert_printable(complaint)),
         }
     }

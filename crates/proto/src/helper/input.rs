@@ -53,7 +53,7 @@ impl VerifiedMachine {
 
     /// The value of `machine` in the expressions of steps and rules.
     pub fn value(&self) -> Value {
-        let text = |text: Option<String>| text.map(Value::from).unwrap_or_default();
+        let text = |text: Option<String>| text.map_or_default(Value::from);
         let labels = self.labels.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str())));
         Value::object([
             ("key", text(self.key.as_ref().map(ToString::to_string))),

@@ -91,11 +91,7 @@ pub(crate) async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Res
 /// The program, why it could not be started, and what to do.
 pub(super) fn not_started(settings: &ProviderSettings, error: &io::Error) -> String {
     let hint = settings.missing_hint().filter(|_| error.kind() == io::ErrorKind::NotFound);
-    format!(
-        "{}: {error}{}",
-        settings.program().display(),
-        hint.map(|hint| format!("; {hint}")).unwrap_or_default()
-    )
+    format!("{}: {error}{}", settings.program().display(), hint.map_or_default(|hint| format!("; {hint}")))
 }
 
 fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphans) -> Process {

@@ -142,7 +142,7 @@ impl StepConfig {
     pub fn spec(&self) -> Result<StepSpec, StepError> {
         let wrong = |part: &str, complaints: Vec<ValidationError>| StepError {
             key: format!("{}.{part}", self.path),
-            what: complaints.first().map(ToString::to_string).unwrap_or_default(),
+            what: complaints.first().map_or_default(ToString::to_string),
         };
 
         let attrs = StepTemplate::read(&self.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;

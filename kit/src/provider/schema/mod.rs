@@ -154,7 +154,7 @@ impl Schema {
 
         undo.attrs = declared.attrs.read(std::mem::take(&mut undo.attrs));
         let complaints = declared.attrs.check(&undo.attrs).err()?;
-        let first = complaints.first().map(ToString::to_string).unwrap_or_default();
+        let first = complaints.first().map_or_default(ToString::to_string);
         Some(wrong(undo, format!("but its attributes are invalid: {first}")))
     }
 

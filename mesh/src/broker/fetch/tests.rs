@@ -1,6 +1,4 @@
-use std::{
-    collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration,
-};
+use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
 
 use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
 use quartermaster_mesh_proto::report::MissingReason;
@@ -73,7 +71,7 @@ async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
         plan.digest
     );
     assert_eq!(shown(attempt), (reason, Some(RetryDelays::WRONG_ARCHIVE)));
-    assert!(world.cached().is_empty());
+    assert_eq!(world.cached(), Vec::<std::path::PathBuf>::new());
     fs::write(world.archive(), &good).unwrap();
     assert_eq!(shown(world.store().get(&plan).await).0, "a", "without a new plan");
 }
@@ -110,7 +108,7 @@ async fn a_damaged_copy_is_dropped_and_fetched_again() {
     fs::write(&path, &good[..600]).unwrap();
     fs::remove_file(world.archive()).unwrap();
     assert_eq!(shown(world.store().get(&plan).await).0, "absent");
-    assert!(world.cached().is_empty());
+    assert_eq!(world.cached(), Vec::<std::path::PathBuf>::new());
 }
 
 #[tokio::test]

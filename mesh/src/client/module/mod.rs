@@ -300,7 +300,7 @@ impl Module {
         Err(match fault {
             RecordFault::Refused(why) => Blocked::NotWritten {
                 reason: format!("item {collection}: {why}"),
-                touched: applied.map(|applied| applied.touched).unwrap_or_default(),
+                touched: applied.map_or_default(|applied| applied.touched),
             },
             RecordFault::Unavailable(_) => {
                 Blocked::Missing([("item".to_owned(), collection, MissingReason::NoAnswer)].into())

@@ -246,7 +246,7 @@ fn what_nobody_wants_any_more_is_left_alone() {
     drive.asked.clear();
     drive.pass(Duration::from_hours(1));
     drive.changed(9);
-    assert!(drive.asked.is_empty());
+    assert_eq!(drive.asked, [""; 0]);
     drive.want(&[A], 3);
     assert_eq!(drive.asked, ["own/forge/a@3"]);
 }

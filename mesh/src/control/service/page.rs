@@ -10,7 +10,7 @@ use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, WWW_AUTHENTICATE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, fix};
 use quartermaster_mesh_proto::plan::Digest;
 use zeroize::Zeroizing;
@@ -73,7 +73,7 @@ fn password_digest(request: &HttpRequest) -> Option<Digest> {
     Some(Digest::of(password))
 }
 
-fn render(status: Result<&MeshStatus, &str>) -> Markup {
+fn render(status: Result<&MeshStatus, &str>) -> Html {
     let (is_ok, verdict) = match status {
         Ok(status) => (status.ok, status.verdict.clone()),
         Err(why) => (false, format!("the state of the mesh is not known: {why}")),
@@ -94,7 +94,7 @@ fn render(status: Result<&MeshStatus, &str>) -> Markup {
     document(&html! { (mark) " " (Text(&verdict)) " · Quartermaster mesh" }, "mesh", &body)
 }
 
-fn details(status: &MeshStatus) -> Markup {
+fn details(status: &MeshStatus) -> Html {
     html! {
         @if !status.findings.is_empty() { (findings_section(status)) }
         (machines_section(status))
@@ -104,7 +104,7 @@ fn details(status: &MeshStatus) -> Markup {
     }
 }
 
-fn findings_section(status: &MeshStatus) -> Markup {
+fn findings_section(status: &MeshStatus) -> Html {
     html! {
         section #findings {
             h2 { "Modules that are not applied" }
@@ -138,7 +138,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
     }
 }
 
-fn machines_section(status: &MeshStatus) -> Markup {
+fn machines_section(status: &MeshStatus) -> Html {
     let figure = |name: &str, number: usize| html! { div { dt { (name) } dd { (count(number)) } } };
 
     html! {
@@ -157,7 +157,7 @@ fn machines_section(status: &MeshStatus) -> Markup {
     }
 }
 
-fn rollouts_section(status: &MeshStatus) -> Markup {
+fn rollouts_section(status: &MeshStatus) -> Html {
     html! {
         section #rollouts {
             h2 { "Rollouts" }
@@ -167,7 +167,7 @@ fn rollouts_section(status: &MeshStatus) -> Markup {
     }
 }
 
-fn services_section(status: &MeshStatus) -> Markup {
+fn services_section(status: &MeshStatus) -> Html {
     html! {
         section #services {
             h2 { "Services" }

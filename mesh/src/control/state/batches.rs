@@ -80,7 +80,7 @@ impl Snapshot {
                 vault.get(module).cloned().unwrap_or_default();
             let history = self.history(module);
             let active = self.active_batches(module);
-            let declared = self.modules.get(module).map(|part| part.batches.clone()).unwrap_or_default();
+            let declared = self.modules.get(module).map_or_default(|part| part.batches.clone());
 
             // Each batch only holds the secrets of one change, so the vault must apply all that were
             // declared, in order, and not only the active one.

@@ -93,7 +93,7 @@ impl DeclaredState {
                 self.values.values().flat_map(BTreeMap::keys).filter(|target| !target.starts_with('@'));
             self.groups.values().flat_map(|group| &group.machines).chain(single).cloned().collect()
         } else if target.starts_with('@') {
-            self.groups.get(target).map(|group| group.machines.clone()).unwrap_or_default()
+            self.groups.get(target).map_or_default(|group| group.machines.clone())
         } else {
             BTreeSet::from([target.to_owned()])
         }

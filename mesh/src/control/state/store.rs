@@ -88,8 +88,7 @@ impl Snapshot {
 
     /// The rollouts of other modules that must end like the last one of this module.
     pub(crate) fn linked_rollouts(&self, module: &str) -> BTreeMap<&String, &ModuleRollout> {
-        let mut group =
-            self.head.as_ref().map(|head| linked_group(&head.rollouts, module)).unwrap_or_default();
+        let mut group = self.head.as_ref().map_or_default(|head| linked_group(&head.rollouts, module));
         group.retain(|name, _| *name != module);
         group
     }
@@ -485,7 +484,7 @@ impl StateStore {
             after.groups = Arc::new(Part::new(groups.clone()));
         }
 
-        let mut rollouts = before.head.as_ref().map(|head| head.rollouts.clone()).unwrap_or_default();
+        let mut rollouts = before.head.as_ref().map_or_default(|head| head.rollouts.clone());
         for (name, (module, its_rollouts)) in modules {
             after.modules.insert(name.clone(), Arc::new(Part::new(module)));
             if its_rollouts.last.is_some() {

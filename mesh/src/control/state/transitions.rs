@@ -69,7 +69,7 @@ impl<'a> ModuleView<'a> {
         let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).side()));
         let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
         let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
-        let linked = rollouts.active().map(|active| active.linked.clone()).unwrap_or_default();
+        let linked = rollouts.active().map_or_default(|active| active.linked.clone());
         let was_active = before.rollouts(name).active().is_some();
         let side = rollouts.side();
         let mut view = Self { name, old, was_active, new, side, plans, all_paths: Paths::new(), linked };

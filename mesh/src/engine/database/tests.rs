@@ -1,6 +1,6 @@
 use quartermaster_mesh_proto::plan::{Format, OnChange, WriteMode};
 use quartermaster_mesh_render::managed::Keys;
-use redb::{Database, ReadableDatabase as _, TableDefinition};
+use redb::{Database, TableDefinition};
 
 use super::*;
 use crate::engine::disk::{FileAttributes, FilePath};
@@ -107,7 +107,8 @@ fn unreadable_rows_are_kept_and_listed() {
     drop(store);
     let handle = Database::open(&file_name).unwrap();
     let transaction = handle.begin_read().unwrap();
-    let kept = transaction.open_table(UNREADABLE).unwrap().get(("files", "/etc/future")).unwrap().unwrap();
+    let kept =
+        transaction.open_table(UNREADABLE).unwrap().get_owned(("files", "/etc/future")).unwrap().unwrap();
     assert_eq!(kept.value(), future, "what took its place did not destroy it");
 }
 

@@ -98,7 +98,7 @@ fn a_staged_file_that_is_dropped_leaves_nothing() {
     let path = place.path("app.ini");
     let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
     drop(UnsyncedFile::write(&directory, &path, b"new", mine(0o600)).unwrap().sync().unwrap());
-    assert!(place.names().is_empty());
+    assert_eq!(place.names(), [""; 0]);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn missing_directories_are_made_with_their_owner_and_mode() {
     for rest in ["a", "a/b"] {
         assert_eq!(mode(&place.path(rest)), 0o750);
     }
-    assert!(OpenDirectory::open_or_make(&path, mine(0o750)).unwrap().made.is_empty());
+    assert_eq!(OpenDirectory::open_or_make(&path, mine(0o750)).unwrap().made, [""; 0]);
 }
 
 #[test]

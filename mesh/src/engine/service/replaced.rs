@@ -35,6 +35,6 @@ impl ReplacedTexts {
     }
 
     pub(super) fn of(&self, module: &str) -> Vec<PrivateText> {
-        self.0.get(module).map(|versions| versions.concat()).unwrap_or_default()
+        self.0.get(module).map_or_default(|versions| versions.concat())
     }
 }

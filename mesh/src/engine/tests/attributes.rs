@@ -120,7 +120,7 @@ fn last_overwritten_edit_is_kept() {
         fs::write(machine.path("f"), &edit).unwrap();
         machine.write("f", "new\n").unwrap();
         machine.write("f", "newer\n").unwrap();
-        assert!(machine.saved_edit("f") == Some(edit));
+        assert_eq!(machine.saved_edit("f"), Some(edit));
     }
 
     fs::write(machine.path("f"), "before the removal").unwrap();

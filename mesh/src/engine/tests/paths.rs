@@ -38,7 +38,7 @@ fn absent_file_is_deleted_whenever_it_exists() {
     machine.remove_undeclared();
     machine.arrive("forge", 2, because(ChangeCause::Restore));
     machine.remove_undeclared();
-    assert!(machine.names().is_empty());
+    assert_eq!(machine.names(), [""; 0]);
 }
 
 #[test]

@@ -272,7 +272,7 @@ fn candidate_is_swept_after_a_crash() {
     let mut machine = machine.restart();
     assert_eq!(machine.writer.sweep(), 1);
     machine.writer.forget_candidates().unwrap();
-    assert!(machine.names().is_empty());
+    assert_eq!(machine.names(), [""; 0]);
 }
 
 #[test]

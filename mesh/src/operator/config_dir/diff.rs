@@ -149,7 +149,7 @@ fn setting_differences(
         }
 
         let declared = if new.is_some() { after } else { before };
-        let reached = module.map(|module| reach(declared, setting, target, module)).unwrap_or_default();
+        let reached = module.map_or_default(|module| reach(declared, setting, target, module));
         let what = if is_value {
             value_change(old.map(value::shown).as_deref(), new.map(value::shown).as_deref())
         } else {

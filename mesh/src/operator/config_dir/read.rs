@@ -83,7 +83,7 @@ impl ConfigDir {
                 } else {
                     error.help
                 };
-                let help = help.map(|help| format!("; {help}")).unwrap_or_default();
+                let help = help.map_or_default(|help| format!("; {help}"));
                 reader.fault(error.place, &format!("{error}{help}"));
             }
         }

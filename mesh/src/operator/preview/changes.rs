@@ -115,7 +115,7 @@ impl<'a> ChangeList<'a> {
             let is_same = !is_released
                 && switch.is_none()
                 && old.zip(new).is_some_and(|(old, new)| has_same_content(old, new));
-            let attributes = new.map(|new| changed_attributes(old, new)).unwrap_or_default();
+            let attributes = new.map_or_default(|new| changed_attributes(old, new));
             if is_same && attributes.is_empty() {
                 continue;
             }
@@ -292,7 +292,7 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
     };
 
     let mut found = Vec::new();
-    for ((_, before), (name, after)) in old.map(members).unwrap_or_default().into_iter().zip(members(new)) {
+    for ((_, before), (name, after)) in old.map_or_default(members).into_iter().zip(members(new)) {
         match (before, after) {
             (Some(before), Some(after)) if before != after => {
                 found.push(format!("{name} {before} → {after}"));

@@ -172,9 +172,9 @@ fn sources(module: &str, plan: &Plan, templates: &Templates) -> Result<Vec<Cache
         let jinja = entry.filter(|entry| entry.engine == TemplateEngine::Jinja);
         CachedSource {
             place: file.path,
-            destination: Destination::File(entry.map(|entry| entry.write.clone()).unwrap_or_default()),
+            destination: Destination::File(entry.map_or_default(|entry| entry.write.clone())),
             source: file.rendered,
-            computed: jinja.map(|entry| Computations::of(&entry.template, templates)).unwrap_or_default(),
+            computed: jinja.map_or_default(|entry| Computations::of(&entry.template, templates)),
             results: RefCell::default(),
         }
     });

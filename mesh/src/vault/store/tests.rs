@@ -179,7 +179,7 @@ fn a_value_of_a_newer_version_is_kept_and_not_handed_out_and_the_rest_is_served(
     store.put("new", &value("3"), NOW, &[]).unwrap();
     assert_eq!((text(&store, "new"), store.count_unreadable()), (Some(("3".to_owned(), 3)), 0));
     let transaction = store.database().unwrap().begin_read().unwrap();
-    let kept = transaction.open_table(UNREADABLE).unwrap().get(("new", version)).unwrap().unwrap();
+    let kept = transaction.open_table(UNREADABLE).unwrap().get_owned(("new", version)).unwrap().unwrap();
     assert_eq!(kept.value(), sealed, "what took its place did not destroy it");
 }
 
@@ -198,7 +198,7 @@ fn what_is_to_be_said_goes_with_its_change_and_leaves_when_it_was_said() {
     assert_eq!(store.unsent("", 10).unwrap().len(), 2, "an older one was said, the newer one was not");
     store.sent("s.one", 2).unwrap();
     store.sent("s.two", 1).unwrap();
-    assert!(store.unsent("", 10).unwrap().is_empty());
+    assert_eq!(store.unsent("", 10).unwrap(), []);
 }
 
 #[test]

@@ -50,7 +50,7 @@ impl Canary {
         }
         assert!(outputs.contains_key("vault.log"), "there are logs to look at");
         for (number, heard) in tap.all().into_iter().enumerate() {
-            let headers = heard.headers.map(|headers| format!("{headers:?}")).unwrap_or_default();
+            let headers = heard.headers.map_or_default(|headers| format!("{headers:?}"));
             let whole = [heard.subject.as_bytes(), headers.as_bytes(), &heard.body].join(&b' ');
             outputs.insert(format!("message {number} on {}", heard.subject), whole);
         }

@@ -94,7 +94,7 @@ impl Machine {
     }
 
     fn masked(&self) -> String {
-        self.mask.map(|mask| format!("umask {mask}; ")).unwrap_or_default()
+        self.mask.map_or_default(|mask| format!("umask {mask}; "))
     }
 
     pub async fn start_engine(&mut self) {
@@ -169,7 +169,7 @@ impl Machine {
     }
 
     pub fn log(&self) -> String {
-        self.client.as_ref().map(Program::log).unwrap_or_default()
+        self.client.as_ref().map_or_default(Program::log)
     }
 
     /// The contents of a file; `None` if it doesn't exist.

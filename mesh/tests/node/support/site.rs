@@ -249,7 +249,7 @@ impl Site {
 
     /// The stored report of a module in short form; empty if there is none.
     pub async fn said(&self, node: &str, module: &str) -> String {
-        self.report(node, module).await.map(|report| self.machine(node).short(&report)).unwrap_or_default()
+        self.report(node, module).await.map_or_default(|report| self.machine(node).short(&report))
     }
 
     /// The stored report of a module.

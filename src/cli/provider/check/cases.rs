@@ -39,7 +39,7 @@ pub(crate) async fn describe(
     let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
     process.check_lines()?;
 
-    let differences = probed.map(|probed| probed.schema.differences(&read.value)).unwrap_or_default();
+    let differences = probed.map_or_default(|probed| probed.schema.differences(&read.value));
     let mut odd: Vec<String> =
         differences.iter().map(|what| format!("differs from the output of `schema`: {what}")).collect();
     odd.extend_from_slice(process.remarks());

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, PreEscaped};
+use maud::Html;
 use pulldown_cmark::{Alignment, Event, LinkType, Options, Parser, Tag, TagEnd};
 
 use super::files::{DIAGRAM_URL, ManualPage};
 
 /// Renders Markdown from the file at this path in the repository.
-pub(in crate::web) fn render(markdown: &str, source: &str) -> Markup {
+pub(in crate::web) fn render(markdown: &str, source: &str) -> Html {
     let mut anchors = anchors(markdown).into_iter();
     // The events that end the links and images that are open.
     let mut endings = Vec::new();
@@ -52,7 +52,7 @@ pub(in crate::web) fn render(markdown: &str, source: &str) -> Markup {
 
     let mut html = String::new();
     pulldown_cmark::html::push_html(&mut html, events);
-    PreEscaped(html)
+    Html::from_already_escaped(html)
 }
 
 fn parse(markdown: &str) -> Parser<'_> {
@@ -125,7 +125,10 @@ mod tests {
             ("![a](../pictures/concepts.svg)", "<img src=\"/docs/pictures/concepts.svg\" alt=\"a\" />"),
             ("a <b>", "a &lt;b&gt;"),
         ] {
-            assert_eq!(render(markdown, "docs/reference/state.md").0, format!("<p>{expected}</p>\n"));
+            assert_eq!(
+                render(markdown, "docs/reference/state.md").into_string(),
+                format!("<p>{expected}</p>\n")
+            );
         }
     }
 

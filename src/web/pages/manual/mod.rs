@@ -7,7 +7,7 @@
 mod files;
 mod markdown;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quartermaster_common::page::{self, Text};
 
 pub(in crate::web) use self::files::{DIAGRAM, DIAGRAM_URL, ManualPage};
@@ -16,27 +16,27 @@ pub(super) use self::markdown::render;
 /// A longer message has no links, in bytes. It is rendered in one piece, so that it is truncated as a whole.
 const MAX_LINKED: usize = 4 * 1024;
 
-pub(in crate::web) fn manual(page: ManualPage) -> Markup {
+pub(in crate::web) fn manual(page: ManualPage) -> Html {
     html! { article.manual { (render(page.markdown, page.path)) } }
 }
 
 /// A message, with the parts between backticks as code.
-pub(super) fn with_code(text: &str) -> Markup {
+pub(super) fn with_code(text: &str) -> Html {
     link_references(text, page::with_code)
 }
 
 /// A fix, with its command as code.
-pub(super) fn fix(text: &str) -> Markup {
+pub(super) fn fix(text: &str) -> Html {
     link_references(text, page::fix)
 }
 
 /// A message without any other markup.
-pub(super) fn with_links(text: &str) -> Markup {
+pub(super) fn with_links(text: &str) -> Html {
     link_references(text, |piece| html! { (Text(piece)) })
 }
 
 /// Renders the references to the manual as links, and the text around them with `render_text`.
-fn link_references(text: &str, render_text: fn(&str) -> Markup) -> Markup {
+fn link_references(text: &str, render_text: fn(&str) -> Html) -> Html {
     if text.len() > MAX_LINKED {
         return render_text(text);
     }
@@ -86,15 +86,15 @@ mod tests {
             ("/srv/docs/rules.md", "/srv/docs/rules.md".to_owned()),
             ("`cat docs/rules.md`", "<code>cat docs/rules.md</code>".to_owned()),
         ] {
-            assert_eq!(with_code(text).0, expected);
+            assert_eq!(with_code(text).into_string(), expected);
         }
 
-        let fix = fix("see docs/rules.md; or: quartermaster diff").0;
+        let fix = fix("see docs/rules.md; or: quartermaster diff").into_string();
         assert_eq!(fix, format!("see {}; or: <code>quartermaster diff</code>", link("docs/rules.md")));
     }
 
     #[test]
     fn long_message_is_truncated_as_a_whole() {
-        assert!(with_code(&"docs/site.md ".repeat(MAX_LINKED)).0.len() < MAX_LINKED + 30);
+        assert!(with_code(&"docs/site.md ".repeat(MAX_LINKED)).into_string().len() < MAX_LINKED + 30);
     }
 }

@@ -111,7 +111,7 @@ impl Stage for RealStage {
     }
 
     fn clients_of(&self, broker: usize) -> BTreeSet<String> {
-        self.network.brokers[broker].pid().map(|_| self.network.clients_of(broker)).unwrap_or_default()
+        self.network.brokers[broker].pid().map_or_default(|_| self.network.clients_of(broker))
     }
 
     fn start(&mut self, instance: usize, files: InstanceFiles) {

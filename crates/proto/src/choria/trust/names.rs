@@ -96,7 +96,7 @@ impl AlternativeName {
     fn text(&self) -> String {
         match self {
             Self::Dns(name) | Self::Email(name) | Self::Uri(name) => shown(name),
-            Self::Ip(bytes) => ip_address(bytes).map(|address| address.to_string()).unwrap_or_default(),
+            Self::Ip(bytes) => ip_address(bytes).map_or_default(|address| address.to_string()),
         }
     }
 

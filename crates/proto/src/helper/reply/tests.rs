@@ -65,7 +65,7 @@ fn everything_is_optional_and_null_is_absent() {
                 && reply.action_policies.is_empty()
                 && reply.opa_policies.is_empty()
         );
-        assert!(reply.upgrade.is_empty());
+        assert_eq!(reply.upgrade, "");
     }
 
     let empty =

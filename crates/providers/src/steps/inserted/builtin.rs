@@ -66,7 +66,7 @@ fn check_command(place: &str, arguments: &[&TracedText<'_>]) -> Result<(), Inser
 /// An interpreter with nothing but options after it reads its code from its input.
 fn input_kind(attrs: &TracedValue<'_>) -> ReadAs {
     let command = attrs.members().iter().find(|(name, _)| name.as_str() == "command");
-    let arguments = command.map(|(_, value)| value.texts()).unwrap_or_default();
+    let arguments = command.map_or_default(|(_, value)| value.texts());
 
     // Words after `-s` or `-` are arguments for the code on the input, not the name of a script.
     let words = arguments.iter().map(|word| word.as_str()).take_while(|word| *word != "-s" && *word != "-");

@@ -176,7 +176,7 @@ async fn no_step_starts_after_a_stop_and_an_undo_can_be_continued() {
     let stopped =
         StepContext { stops: Arc::new(|| true), ..context(Arc::new(world.clone()), Ledger::default()) };
     assert_eq!(stopped.run(&specs(&["a"]), Members::new()).await, Some(StepsOutcome::Stopped));
-    assert!(world.state().log.is_empty());
+    assert_eq!(world.state().log, [""; 0]);
 
     world.live(&["a"]).await.unwrap();
     let stopped = StepContext { log: StepLog::of(world.ledger()), ..stopped };
@@ -267,7 +267,7 @@ fn stopped_while_writing(world: &World) -> StepContext {
 async fn a_call_is_not_sent_after_a_stop_during_its_journal_entry() {
     let (world, specs) = (World::new(Skill::Plain), specs(&["a"]));
     assert_eq!(stopped_while_writing(&world).run(&specs, Members::new()).await, Some(StepsOutcome::Stopped));
-    assert!(world.state().log.is_empty());
+    assert_eq!(world.state().log, [""; 0]);
 
     // Neither the step nor its undo is unknown afterwards, so both can be continued without an operator.
     assert_eq!(world.context().run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));

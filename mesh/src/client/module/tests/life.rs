@@ -33,7 +33,7 @@ async fn a_module_is_filled_once_everything_is_there() {
     drive.secret("own/forge/pw", "s3cret").await;
     drive.settle().await;
     assert_eq!(drive.said(), "waiting config b no-entry");
-    assert!(drive.writes.is_empty());
+    assert_eq!(drive.writes, []);
     drive.config("b", r#""""#).await;
     drive.settle().await;
     assert_eq!(drive.sent(), [("/a".to_owned(), "3000 1  s3cret".to_owned())]);
@@ -98,7 +98,7 @@ async fn templates_that_can_never_be_filled_fail_until_the_plan_changes() {
     drive.assign(2, FILE).await;
     drive.archive(&[("b", "")]).await;
     assert_eq!(drive.said(), "failed template `a` is not in the archive");
-    assert!(drive.writes.is_empty());
+    assert_eq!(drive.writes, []);
 }
 
 #[tokio::test(start_paused = true)]

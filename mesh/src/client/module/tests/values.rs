@@ -156,7 +156,7 @@ async fn a_provider_cannot_change_other_settings_of_a_file() {
         )),
         "{said}"
     );
-    assert!(drive.writes.is_empty());
+    assert_eq!(drive.writes, []);
     drive.bound(&serve("db1")).await;
     drive.settle().await;
     assert_eq!(drive.sent(), [("/a".to_owned(), "[db]\nhost = db1\n".to_owned())]);

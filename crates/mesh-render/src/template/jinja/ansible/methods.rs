@@ -153,7 +153,7 @@ pub(super) fn exists(receiver: &Value, name: &str) -> bool {
 }
 
 /// Calls a method: one of the tables above, or else that of the library `minijinja-contrib`. An undefined
-/// receiver is passed on, and only fails where it is used. Text that comes from escaped text (`Markup`)
+/// receiver is passed on, and only fails where it is used. Text that comes from escaped text (`Html`)
 /// counts as escaped too.
 pub(super) fn call(
     state: &mut State<'_, '_>,

@@ -1,7 +1,7 @@
 //! Python's operators, for Jinja templates that must give the same results as in Ansible.
 //!
 //! Translated templates call these in place of MiniJinja's own, which mix types more freely. Types have their
-//! Python names; `Markup` is text that is already escaped for HTML.
+//! Python names; `Html` is text that is already escaped for HTML.
 
 use std::cmp::Ordering;
 

@@ -111,7 +111,7 @@ fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Foun
     let find = |regex: &Regex, from| {
         regex.captures_from_pos(text, from).map_err(|_| refuse("the regular expression needs too many steps"))
     };
-    let range = |found: &Found<'_>| found.get(0).map(|whole| whole.range()).unwrap_or_default();
+    let range = |found: &Found<'_>| found.get(0).map_or_default(|whole| whole.range());
 
     let mut all = Vec::new();
     let mut size = 0;
