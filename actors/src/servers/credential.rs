@@ -40,7 +40,8 @@ pub struct ServerCredential {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub returns_by_itself: Option<bool>,
     /// Expiry of the server's provisioning.jwt, which it needs to return for a renewal. `None` if unknown.
-    pub provisioning_expires: Option<UnixSeconds>,
+    #[serde(rename = "provisioning_expires")]
+    pub provisioning_jwt_expires: Option<UnixSeconds>,
     /// The earliest expiry of the CAs in the certificate's chain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_expires: Option<UnixSeconds>,
@@ -54,7 +55,7 @@ impl ServerCredential {
     /// Describes what a server is about to get: the certificate in the helper's `reply`, and the new `token`. The
     /// expiry is the earliest of these and of their CAs. `issued` is not set here.
     ///
-    /// `provisioning` has the claims of the server's provisioning.jwt. If that never expires, its expiry is `END`.
+    /// If the server's provisioning.jwt never expires, its expiry is `END`.
     pub fn new(reply: &HelperReply, token: Option<&str>, provisioning: Option<&ProvisioningClaims>) -> Self {
         let token = token.and_then(|token| token_expiry(&parse_server(token).ok()?.standard));
 
@@ -71,7 +72,7 @@ impl ServerCredential {
 
         Self {
             expires: [token, certificate, ca].into_iter().flatten().min(),
-            provisioning_expires: provisioning
+            provisioning_jwt_expires: provisioning
                 .map(|claims| token_expiry(&claims.standard).unwrap_or(UnixSeconds::END)),
             ca_expires: ca,
             ..Self::default()
@@ -95,8 +96,8 @@ impl ServerCredential {
         }
     }
 
-    /// Whether this recorded credential is the token that a running server has presented (`shown`). Records of earlier
-    /// releases have no `token_id`, so their expiry is compared instead.
+    /// Whether this recorded credential is the token that a running server has presented. Records of earlier releases
+    /// have no `token_id`, so their expiry is compared instead.
     pub(crate) fn is_same_as(&self, shown: &Self) -> bool {
         match self.token_id {
             Some(id) => shown.token_id == Some(id),
@@ -104,7 +105,6 @@ impl ServerCredential {
         }
     }
 
-    /// Whether the credential has expired by this time.
     pub(crate) fn has_expired(&self, at: UnixSeconds) -> bool {
         self.expires.is_some_and(|expires| expires <= at)
     }
@@ -138,7 +138,7 @@ fn token_expiry(claims: &StandardClaims) -> Option<UnixSeconds> {
     claims.exp.into_iter().chain(claims.issexp).min().map(UnixSeconds)
 }
 
-/// The SHA-256 of a token. A record keeps it to confirm a change: only a reply that carries the new token counts.
+/// The SHA-256 of a token. A record keeps it to confirm a provisioning: only a reply that carries the new token counts.
 pub(crate) fn token_digest(token: &str) -> String {
     hex::encode(digest(&SHA256, token.as_bytes()))
 }

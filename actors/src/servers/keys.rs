@@ -32,7 +32,7 @@ impl ServerTracker {
     /// Retired servers, which we have shut down, are left out, and so are those in unmonitored networks, which no
     /// rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
-        // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
+        // The digest must be read before the lock is taken.
         let digest = self.store.digest();
         let state = self.store.lock();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
@@ -40,7 +40,6 @@ impl ServerTracker {
         let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
 
         let now = self.store.now_ms();
-        // The fleet-wide inputs of a renewal decision. `false`: as if not paused.
         let fleet = state.fleet_state(&digest, false, now);
         // A rotation reaches a server by reprovisioning it, so `rotate` shows what prevents that.
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
@@ -71,7 +70,7 @@ impl ServerTracker {
             provisioned,
             // We only see the provisioning.jwt of servers that we provision ourselves. A server with an unknown one may
             // come from another provisioner.
-            is_foreign: record.credential.provisioning_expires.is_none(),
+            is_foreign: record.credential.provisioning_jwt_expires.is_none(),
             is_requested: record.request.is_some(),
             obstacle,
             is_silent,

@@ -150,7 +150,7 @@ impl wiring::TrackerSettings {
         });
 
         Arc::new(ServerTracker {
-            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &store)),
+            shutdown_limit: Mutex::new(ShutdownLimit::from_journal(&settings, &store)),
             settings,
             store,
             canary,
@@ -171,8 +171,6 @@ impl ServerTracker {
         task("rollout", RestartPolicy::standard().at_once(), move || {
             let tracker = Arc::clone(&tracker);
             async move {
-                // `fleet_scan.run` has five of the loops in the table above, from confirmation to ephemeral machines.
-                // `store.run` is the sharing.
                 let parts = [
                     tracker.canary.manage_slots().boxed_local(),
                     tracker.fleet_scan.run().boxed_local(),
@@ -228,8 +226,7 @@ impl ServerTracker {
     /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible.
     ///
-    /// This combines `takes_requests` and `request_reprovision`, without `--force`. It only stores the request, which the
-    /// renewal loop then carries out.
+    /// This only stores the request, which the renewal loop then carries out.
     pub async fn reprovision(
         &self,
         hosts: BTreeSet<Identity>,

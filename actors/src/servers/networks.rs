@@ -65,8 +65,8 @@ impl NetworkState {
         let destination = match predicted.and_then(|change| change.to.as_deref()) {
             // If no network lists the new brokers, `default` is assumed.
             Some(brokers) => self.directory.find(brokers).unwrap_or(NetworkName::of_default()),
-            // Without a prediction, the last attempt shows the destination. An operator's request resets `times`, and
-            // so tries again.
+            // Without a prediction, the last attempt shows the destination. An operator's request resets the count of
+            // rollbacks, and so tries again.
             None if preflight.is_none_or(PreflightResult::is_configuration_unknown) => record
                 .rollback
                 .as_ref()
@@ -97,26 +97,29 @@ impl TrackerState {
         let due = self.records.all().iter().filter(|(host, record)| is_due(host, record));
         let due: Vec<_> = due.map(|(host, _)| host.clone()).collect();
         for host in &due {
-            self.plan_again(host);
+            self.reschedule_renewal(host);
         }
         self.restart_slow_start(now);
     }
 
     /// Whether a scan of these networks would have found the server with this record, if it were running.
     pub(crate) fn is_covered(&self, record: &ServerRecord, coverage: &ScanCoverage) -> bool {
-        self.networks.of(record).map_or(coverage.is_whole, |network| coverage.networks.contains(network))
+        self.networks
+            .of(record)
+            .map_or(coverage.has_all_networks, |network| coverage.networks.contains(network))
     }
 
-    /// Selects the running names about which a scan with this coverage says nothing.
-    ///
-    /// A running name is the one under which a server answers. Its configuration may have changed that from the name
-    /// of its record.
-    pub(crate) fn uncovered(&self, names: &BTreeSet<Identity>, coverage: &ScanCoverage) -> Vec<Identity> {
+    /// The running names about which a scan with this coverage says nothing.
+    pub(crate) fn names_outside_coverage(
+        &self,
+        names: &BTreeSet<Identity>,
+        coverage: &ScanCoverage,
+    ) -> Vec<Identity> {
         let is_covered = |name: &Identity| {
             let record = self.records.get(self.records.recorded_name(name));
-            record.map_or(coverage.is_whole, |record| self.is_covered(record, coverage))
+            record.map_or(coverage.has_all_networks, |record| self.is_covered(record, coverage))
         };
-        names.iter().filter(|name| !coverage.is_whole && !is_covered(name)).cloned().collect()
+        names.iter().filter(|name| !coverage.has_all_networks && !is_covered(name)).cloned().collect()
     }
 }
 
@@ -125,7 +128,7 @@ impl TrackerState {
 pub(crate) struct ScanCoverage {
     pub networks: BTreeSet<NetworkName>,
     /// The scan has reached every monitored network.
-    pub is_whole: bool,
+    pub has_all_networks: bool,
 }
 
 #[cfg(test)]

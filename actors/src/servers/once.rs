@@ -28,7 +28,6 @@ pub(crate) struct OnceSteps {
     /// When a step last became outstanding.
     #[serde(rename = "owed_since")]
     pub outstanding_since: UnixMillis,
-    /// The names of the outstanding steps.
     #[serde(rename = "owed")]
     outstanding: BTreeSet<String>,
     done: BTreeSet<String>,
@@ -67,9 +66,6 @@ impl OnceSteps {
     }
 
     /// Marks a step as done. Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
-    ///
-    /// `outputs` is the JSON object that the step has returned. An `OutputPath` is a step's name, followed by the
-    /// keys that lead to one value.
     pub(crate) fn finish(
         &mut self,
         step: &str,
@@ -78,8 +74,8 @@ impl OnceSteps {
     ) {
         self.outstanding.remove(step);
         // If the step was done already, its outputs were stored or wiped then, and are not stored again.
-        let is_news = self.done.insert(step.to_owned());
-        let Some(outputs) = outputs.filter(|_| is_news) else { return };
+        let is_newly_done = self.done.insert(step.to_owned());
+        let Some(outputs) = outputs.filter(|_| is_newly_done) else { return };
 
         self.outputs.insert(step.to_owned(), Value::Object(outputs.clone()).to_json());
         if self.outputs.values().map(String::len).sum::<usize>() > MAX_OUTPUTS {
@@ -89,8 +85,8 @@ impl OnceSteps {
 
     /// Keeps as many of the referenced values as fit, beginning with the smallest.
     ///
-    /// `select_outputs` returns the values at the given paths, by step. A step of which nothing is kept has no entry in
-    /// `outputs` or `trimmed` afterwards, and `earlier_run` recognizes it by being done without outputs.
+    /// A step of which nothing is kept has no entry in `outputs` or `trimmed` afterwards, and `earlier_run` recognizes
+    /// it by being done without outputs.
     fn trim(&mut self, referenced: &BTreeSet<OutputPath>) {
         let all = self.stored_outputs();
         let size = |paths: &[&OutputPath]| -> usize {
@@ -99,12 +95,12 @@ impl OnceSteps {
         };
         // A value that an earlier trim has dropped, even in part, can't be kept. If that trim kept `step.a.x`, for
         // example, `step.a` is no longer whole.
-        let is_whole = |path: &&OutputPath| {
+        let is_still_complete = |path: &&OutputPath| {
             let Some(step) = path.first().filter(|step| all.contains_key(*step)) else { return false };
             self.trimmed.get(step).is_none_or(|kept| kept.iter().any(|kept| path.starts_with(kept)))
         };
 
-        let mut candidates: Vec<_> = referenced.iter().filter(is_whole).collect();
+        let mut candidates: Vec<_> = referenced.iter().filter(is_still_complete).collect();
         candidates.sort_by_cached_key(|path| size(&[path]));
         let mut kept = Vec::new();
         for path in candidates {
@@ -149,7 +145,7 @@ impl OnceSteps {
 
         for step in steps {
             let outputs = stored.remove(step);
-            // `incomplete` lists the values that were kept. A step that reads another one fails with `why_dropped`.
+            // A later step that reads a dropped value fails with `why_dropped`.
             if self.done.contains(step) && (outputs.is_none() || self.trimmed.contains_key(step)) {
                 earlier
                     .incomplete
@@ -161,7 +157,7 @@ impl OnceSteps {
     }
 
     /// Wipes the outputs once the server has been in service, unless an outstanding step may need them.
-    pub(super) fn note_service(&mut self) {
+    pub(super) fn wipe_outputs_unless_needed(&mut self) {
         if self.outstanding.is_empty() {
             self.wipe_outputs();
         }

@@ -121,6 +121,6 @@ impl ServerTracker {
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.store.snapshots().verified_key(host).map(|key| key.to_string());
-        (key, self.forecaster.protection(host))
+        (key, self.forecaster.rollback_note(host))
     }
 }

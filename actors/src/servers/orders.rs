@@ -4,8 +4,8 @@
 //! Each instance keeps a copy in its journal, and `store/bucket.rs` merges that with the copy in the shared bucket.
 //! Every field only grows, or belongs to a timestamp that does, so copies can be merged in any order.
 //!
-//! The command `resume` has two effects, of which only one may happen: it ends an operator's pause if there is one,
-//! and otherwise clears the failures that have stopped provisioning or renewal (`resumed`). Each instance receives a
+//! The command `resume` has two effects, of which only one may happen: it ends an operator's pause if there is one, and
+//! otherwise clears the failures that have stopped provisioning or renewal (`resumed_at`). Each instance receives a
 //! `resume` for all instances separately. If A ends the pause first, B finds no pause, and would clear the failures.
 //! `unpaused` therefore stores the ID of the command that ended the pause, by which B recognizes that command.
 
@@ -22,11 +22,12 @@ pub(crate) struct OperatorOrders {
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: UnixMillis,
-    /// When a `resume` last cleared failures. Failures of earlier changes no longer count.
-    pub resumed: UnixMillis,
+    /// When a `resume` last cleared failures. Failures of earlier provisionings no longer count.
+    #[serde(rename = "resumed")]
+    pub resumed_at: UnixMillis,
     /// When an instance last started with records that may be outdated, such as those of a backup.
-    #[serde(skip_serializing_if = "UnixMillis::is_unset")]
-    pub restored: UnixMillis,
+    #[serde(rename = "restored", skip_serializing_if = "UnixMillis::is_unset")]
+    pub restored_at: UnixMillis,
     /// When an operator last paused any instance.
     #[serde(skip_serializing_if = "UnixMillis::is_unset")]
     paused_at: UnixMillis,
@@ -38,8 +39,8 @@ pub(crate) struct OperatorOrders {
 impl OperatorOrders {
     /// Takes over what is newer in `other`.
     pub(crate) fn merge(&mut self, other: Self) {
-        self.resumed = self.resumed.max(other.resumed);
-        self.restored = self.restored.max(other.restored);
+        self.resumed_at = self.resumed_at.max(other.resumed_at);
+        self.restored_at = self.restored_at.max(other.restored_at);
         self.paused_at = self.paused_at.max(other.paused_at);
         self.unpaused = self.unpaused.max(other.unpaused);
 
@@ -66,7 +67,7 @@ impl OperatorOrders {
 
     /// Notes that this instance has ended its pause because it saw `pause` cleared in the bucket, without receiving the
     /// `resume` command. The command's ID is kept, so that the command clears no failures if it arrives late.
-    pub(crate) fn note_followed_end(&mut self, now: UnixMillis) {
+    pub(crate) fn note_pause_ended_elsewhere(&mut self, now: UnixMillis) {
         self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
     }
 

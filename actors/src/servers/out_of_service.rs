@@ -1,8 +1,8 @@
 //! Says why we have taken a server out of service, and which record to restore if our request has no effect.
 //!
-//! [`OutOfService`] is a field of every `ServerRecord`, and `record/events.rs` makes its transitions. Only the part
-//! in `StoredOutOfService` is stored, because earlier releases share the records. In particular, `before` is usually
-//! only known to the process that began the change.
+//! [`OutOfService`] is a field of every `ServerRecord`, and `record/events.rs` makes its transitions. Only the part in
+//! `StoredOutOfService` is stored, because earlier releases share the records. In particular, `before` is usually only
+//! known to the process that began the provisioning.
 //!
 //! A renewal passes through these values:
 //!
@@ -35,7 +35,7 @@ pub(crate) enum OutOfService {
 }
 
 impl OutOfService {
-    /// The record to restore if the change has no effect. `None` unless this process is making the change.
+    /// The record to restore if the request or the attempt has no effect. `None` unless this process has made it.
     pub(super) fn before(&self) -> Option<&ServerRecord> {
         match self {
             Self::ReprovisionSent { before: Some(before) } | Self::InAttempt { before, .. } => Some(before),
@@ -66,8 +66,8 @@ impl OutOfService {
     }
 }
 
-/// The stored fields, which all releases share. `ServerRecord::with_derived_out_of_service` derives the other
-/// variants from the record's phase and change.
+/// The stored fields, which all releases share. `ServerRecord::with_derived_out_of_service` derives the other variants
+/// from the record's phase and provisioning.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredOutOfService {

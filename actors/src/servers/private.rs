@@ -5,9 +5,6 @@
 //! texts from a helper, a provider or a server, go into the [`PrivatePart`]. The public part gets fixed sentences in
 //! place of those texts, for instances that can't decrypt them. The encryption is authenticated, so the private part
 //! also has the failure limit of an operator's request, which must not be forged.
-//!
-//! While a reprovisioned server is being configured, the record's field `out_of_service` can hold a nested record,
-//! `reprovision`. That is the record as of the reprovision request, and its texts are private too.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,18 +47,14 @@ impl ServerRecord {
     }
 
     /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
-    ///
-    /// `sealed` is the encrypted private part, which only stays in memory if it can't be decrypted. `sealed_debt` is a
-    /// public field that is set if that part has an outstanding step. Its value is the issue time of the credentials
-    /// that the server had when the part was encrypted.
     pub(crate) const fn has_unreadable_steps(&self) -> bool {
-        self.sealed.is_some() && self.sealed_debt.is_some()
+        self.sealed.is_some() && self.outstanding_step_sealed_at.is_some()
     }
 
     /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
     pub(crate) fn take_private(&mut self) -> Option<PrivatePart> {
-        // In memory, several variants of `out_of_service` have a nested record. `as_stored` gives the value that a
-        // reader of the stored record would get, in which only `Reconfigured` has one.
+        // In memory, several variants of `out_of_service` have a nested record. In storage, only `Reconfigured` has
+        // one.
         self.out_of_service = self.out_of_service.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
@@ -85,7 +78,7 @@ impl ServerRecord {
 
         // If the issue time has changed, an instance without the key has provisioned the server since, and has kept the
         // ciphertext for the sake of its steps. Those still apply, but the texts are outdated.
-        if self.sealed_debt.take().is_some_and(|issued| issued != self.credential.issued) {
+        if self.outstanding_step_sealed_at.take().is_some_and(|issued| issued != self.credential.issued) {
             return;
         }
         self.restore_texts(part.texts);
@@ -105,21 +98,19 @@ impl ServerRecord {
 
     /// Removes and returns the private texts, and leaves fixed sentences for instances that can't decrypt them.
     fn take_texts(&mut self) -> ForeignTexts {
-        // `own` is our fixed sentence. A text that equals it has nothing private, and stays.
-        let take = |text: Option<&mut String>, own: &str| {
-            text.filter(|text| *text != own).map(|text| std::mem::replace(text, own.to_owned()))
+        let take = |text: Option<&mut String>, fixed: &str| {
+            text.filter(|text| *text != fixed).map(|text| std::mem::replace(text, fixed.to_owned()))
         };
-        let own_failure = match (self.phase(), self.failure_kind) {
-            // The server was not seen again, or was shut down (`Retired`). These texts never quote anybody else.
+        let fixed_failure = match (self.phase(), self.failure_kind) {
+            // These texts never quote anybody else.
             (RecordPhase::Lost, _) | (_, Some(RecordFailureKind::Retired)) => None,
-            // The reprovisioned server waits for an operator to admit it.
             (_, Some(RecordFailureKind::Pending)) => Some(RecordFailure::pending("it was not admitted").text),
             (RecordPhase::Returned, _) => Some("it waits in provisioning mode".to_owned()),
             _ => Some("it could not be called back".to_owned()),
         };
 
         ForeignTexts {
-            failure: own_failure.and_then(|own| take(self.failure.as_mut(), &own)),
+            failure: fixed_failure.and_then(|fixed| take(self.failure.as_mut(), &fixed)),
             refusal: take(self.refusal.as_mut(), "it has refused its call"),
             rollback: take(
                 self.rollback.as_mut().map(|rollback| &mut rollback.cause),

@@ -6,8 +6,7 @@
 //! attempt finds it again, and it only applies while the same reprovision request is open.
 //!
 //! For example, a machine was provisioned as `web1`, and its host name was later changed to `web2`. After a reprovision
-//! request, `web1` never returns, and `web2` appears in provisioning mode with the host key of `web1`. The links are
-//! kept in `fleet_scan.renamings`, which is only in memory.
+//! request, `web1` never returns, and `web2` appears in provisioning mode with the host key of `web1`.
 
 use quartermaster_proto::choria::Identity;
 
@@ -71,10 +70,10 @@ impl TrackerState {
             .filter(|renaming| self.reprovisioned_at(&renaming.old) == Some(renaming.reprovisioned_at))
     }
 
-    /// When the server was sent its reprovision request, which is the start of its current change. `None` unless it was
-    /// sent one and has not been configured since.
+    /// When the server was sent its reprovision request, which is the start of its current provisioning. `None` unless
+    /// it was sent one and has not been configured since.
     fn reprovisioned_at(&self, host: &Identity) -> Option<UnixMillis> {
         let record = self.records.get(host).filter(|record| record.is_reprovisioning())?;
-        Some(record.change.as_ref()?.started)
+        Some(record.provisioning.as_ref()?.started)
     }
 }

@@ -4,9 +4,6 @@
 //! version is stored, what is still to be written, and whether JetStream is usable. A watch can lag behind, so a
 //! value that may be stale is marked for a read from the stream's leader before it counts. A value that can't be
 //! decoded is only overwritten after an operator's `forget`.
-//!
-//! `wake` notifies the loops that have to act on an update: `Sharing` reads and writes the bucket, `Canary` grants
-//! slots, and `Readers` are the subscribers to changes of records, such as the code that lists the fleet.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -43,19 +40,19 @@ pub(crate) struct BucketState {
     /// The servers in `unreadable` that an operator has forgotten, so that their value is overwritten after all.
     pub discarded: HashSet<Identity>,
     /// The highest sequence number that this instance has seen.
-    pub highest_seen: u64,
+    pub highest_sequence: u64,
     /// Servers whose value has to be read again because the watch may lag, with the sequence number that the watch
     /// has delivered, or 0.
-    doubted: HashMap<Identity, u64>,
+    to_reread: HashMap<Identity, u64>,
     /// Servers that another instance has removed for good, until our list of servers in provisioning mode drops them
     /// too.
     forgotten: HashSet<Identity>,
     /// The whole bucket has been read once, so this instance knows about any pause.
     is_read: bool,
     /// The time (`pause_changed`) of the last order to pause or resume all instances that this one has carried out.
-    followed_pause: UnixMillis,
+    applied_pause_order: UnixMillis,
     bucket_error: Option<String>,
-    /// Why the *governor* can't be used, the stream from which all instances take the canary rollout's slots.
+    /// Why the governor, from which all instances take the canary rollout's slots, can't be used.
     governor_error: Option<String>,
 }
 
@@ -119,23 +116,23 @@ impl BucketState {
         self.is_read
     }
 
-    pub(crate) const fn followed_pause(&self) -> UnixMillis {
-        self.followed_pause
+    pub(crate) const fn applied_pause_order(&self) -> UnixMillis {
+        self.applied_pause_order
     }
 
     pub(crate) const fn has_governor_error(&self) -> bool {
         self.governor_error.is_some()
     }
 
-    pub(crate) const fn doubted(&self) -> &HashMap<Identity, u64> {
-        &self.doubted
+    pub(crate) const fn to_reread(&self) -> &HashMap<Identity, u64> {
+        &self.to_reread
     }
 
     /// Notes that a possibly stale value was read again. If the watch has delivered another meanwhile, that needs a
     /// read of its own.
     pub(crate) fn note_reread(&mut self, host: &Identity, delivered: u64) {
-        if self.doubted.get(host) == Some(&delivered) {
-            self.doubted.remove(host);
+        if self.to_reread.get(host) == Some(&delivered) {
+            self.to_reread.remove(host);
         }
     }
 
@@ -183,7 +180,7 @@ impl TrackerState {
 
     /// Schedules a read of the server's record from the stream's leader, because the watch may lag.
     pub(crate) fn mark_for_reread(&mut self, host: Identity, delivered: u64) {
-        self.bucket.doubted.insert(host, delivered);
+        self.bucket.to_reread.insert(host, delivered);
         self.wake(&[Waiter::Sharing]);
     }
 
@@ -192,7 +189,7 @@ impl TrackerState {
     pub(crate) fn note_bucket_read(&mut self) {
         for (host, record) in self.records.all() {
             if self.bucket.stored_version(host) < record.version {
-                self.bucket.doubted.entry(host.clone()).or_default();
+                self.bucket.to_reread.entry(host.clone()).or_default();
             }
         }
 
@@ -206,8 +203,8 @@ impl TrackerState {
         self.wake(&[Waiter::Readers]);
     }
 
-    pub(crate) fn note_followed_pause(&mut self, pause_changed: UnixMillis) {
-        self.bucket.followed_pause = pause_changed;
+    pub(crate) fn note_applied_pause_order(&mut self, pause_changed: UnixMillis) {
+        self.bucket.applied_pause_order = pause_changed;
         self.wake(&[Waiter::Canary]);
     }
 
@@ -231,7 +228,7 @@ impl TrackerState {
     ///
     /// A broker that replays the bucket's history can deliver the record of a forgotten server. Versions can't show
     /// that such a value is outdated, because a removed record has none, so the caller has it read again.
-    pub(crate) fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
+    pub(crate) fn host_added_or_removed_by(&self, key: &str, value: &[u8]) -> Option<Identity> {
         let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
         if self.records.unwritten.contains(&host) {
             return None;
@@ -244,11 +241,11 @@ impl TrackerState {
 
     /// Whether this instance has read all shared records, and has carried out the latest order to pause or resume. In a
     /// cluster, it grants no slots and renews no servers until then.
-    pub(crate) fn is_current(&self) -> bool {
+    pub(crate) fn has_current_shared_state(&self) -> bool {
         self.bucket.is_read
             && self.bucket.unreadable.is_empty()
             && self.bucket.bucket_error.is_none()
-            && self.bucket.followed_pause >= self.orders().pause_changed
+            && self.bucket.applied_pause_order >= self.orders().pause_changed
     }
 }
 

@@ -3,18 +3,6 @@
 //!
 //! [`ServerTracker::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
 //! *obstacles* stop provisioning, *warnings* include the obstacles and need a fix, and *advice* can wait.
-//!
-//! The reports use these names from the tracker's settings and state:
-//!
-//! - `digest` identifies the rules or the helper, and our configuration. A *revision* is that digest, followed by the
-//!   helper's own `revision` if it returns one.
-//! - `staging` holds the settings of the canary rollout. `is_enabled` says that its limit is enforced, instead of only
-//!   causing warnings, and a `canary_limit` is the canary limit of one revision.
-//! - The *signer* is `jwt_signing_token`, with which we issue server tokens. They expire with it, at `signer_expires`.
-//! - `logins` are this instance's own tokens and certificates, and the CA with which it issues certificates, each under
-//!   its configuration key. In contrast, `schedule.ca` is the CA that the helper has returned last.
-//! - `pki_problem` says why HashiCorp Vault can't sign certificates now.
-//! - `awaited_records` are the records of servers that we have changed and that are not back in service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -119,12 +107,10 @@ impl ServerTracker {
             // The governor's last count also includes slots that no record here names yet.
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
             not_serving,
-            // Servers with an operator's open request to reprovision them.
             requested: state.records.requested().len(),
             renewal_held: self.fleet_wait_reason(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
             has_admission: self.store.has_admission_section(),
-            // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
             pending_after_call: state
                 .records
                 .awaited_records()
@@ -142,7 +128,6 @@ impl ServerTracker {
         digest: &str,
         credentials: &CredentialsView,
     ) -> Option<String> {
-        // The failure limit has stopped renewal, and automatic renewal is enabled or requests are open.
         if let Some(stop) = state.reported_stop() {
             return Some(stop.to_string());
         }
@@ -156,8 +141,7 @@ impl ServerTracker {
             return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
         }
 
-        // A *hold* is a reason for which only emergency renewals start. `false` asks for the state as if the
-        // instance were not paused.
+        // A pause is no reason to report here, so ask as if the instance were not paused.
         let wait_reasons = state.fleet_state(digest, false, self.store.now_ms()).pace.wait_reasons;
         wait_reasons.first().map(ToString::to_string)
     }
@@ -185,10 +169,6 @@ impl ServerTracker {
     }
 
     /// Counts the servers by the state of their credentials, except those in networks that we don't monitor.
-    ///
-    /// `known` counts the records with an expiry date, and `stranded` the servers that are out of service.
-    /// `expiry_unknown` is about a server's token or certificate, whereas `token_unknown` is about its
-    /// provisioning.jwt.
     fn summarize(&self, state: &TrackerState) -> CredentialsView {
         let now = self.store.now();
         let schedule = state.records.schedule();
@@ -203,7 +183,6 @@ impl ServerTracker {
 
         for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
             let credential = &record.credential;
-            // The server is in service with credentials whose dates we have never seen, or that it may have replaced.
             if self.store.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
             }
@@ -215,7 +194,6 @@ impl ServerTracker {
                 continue;
             }
 
-            // The server is out of service since we changed it, or its credentials have expired and it is not absent.
             if record.is_stuck_out_of_service(now) {
                 view.stranded += 1;
                 continue;
@@ -225,11 +203,9 @@ impl ServerTracker {
             }
             let Some(expires) = credential.expires else { continue };
 
-            // We don't know when the server's provisioning.jwt expires, which it needs to be provisioned again.
-            if credential.provisioning_expires.is_none() {
+            if credential.provisioning_jwt_expires.is_none() {
                 view.token_unknown += 1;
             }
-            // `renewal.between` is over, and so is the first maintenance window that the server could have used.
             if schedule.is_overdue(host, credential, now) {
                 view.overdue += 1;
             }
@@ -238,7 +214,7 @@ impl ServerTracker {
         view
     }
 
-    /// The servers that [need renewal](RolloutState::needs_renewal_within) within this time.
+    /// The servers that [need renewal](TrackerState::needs_renewal_within) within this time.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.store.now();
         self.select(|state, record| state.needs_renewal_within(record, within, now))
@@ -249,9 +225,9 @@ impl ServerTracker {
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
         let has_unknown_jwt = |record: &ServerRecord| {
             // We have seen the server's token, but another provisioner has configured the server.
-            let is_discovered = record.credential.expires.is_some() && record.change.is_none();
+            let is_discovered = record.credential.expires.is_some() && record.provisioning.is_none();
             (is_discovered || self.settings.renewal.enabled)
-                && record.credential.provisioning_expires.is_none()
+                && record.credential.provisioning_jwt_expires.is_none()
                 && record.phase() == RecordPhase::Serving
         };
         self.select(|state, record| self.store.has_unknown_expiry(state, record) || has_unknown_jwt(record))
@@ -268,21 +244,23 @@ impl ServerTracker {
     pub fn reprovisioned(&self) -> usize {
         let state = self.store.lock();
         let is_reprovisioning = |record: &ServerRecord| {
-            record.phase() == RecordPhase::Expected && record.is_reprovisioning() && self.store.is_own(record)
+            record.phase() == RecordPhase::Expected
+                && record.is_reprovisioning()
+                && self.store.is_own_provisioning(record)
         };
         state.records.awaited_records().filter(|(_, record)| is_reprovisioning(record)).count()
     }
 
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
-        let login_problem = self.store.fleet_problem();
+        let connection_problem = self.store.fleet_connection_problem();
         let state = self.store.lock();
         let mut obstacles = Vec::new();
 
         // Unless the canary rollout is enforced, provisioning waits neither for JetStream nor for confirmations,
         // which need the fleet connection.
         if self.settings.canary.is_enabled() {
-            if let Some(error) = login_problem {
+            if let Some(error) = connection_problem {
                 obstacles.push(format!(
                     "no server can be confirmed or renewed, because the fleet connection is down: {error}"
                 ));
@@ -311,7 +289,6 @@ impl ServerTracker {
     fn has_expired_signer(&self) -> bool {
         let now = self.store.now();
         let state = self.store.lock();
-        // `token_validity` is `None` if this instance issues no tokens.
         let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
         let ca = state
             .own_credentials()
@@ -331,7 +308,6 @@ impl ServerTracker {
         let state = self.store.lock();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
-        // Problems with storing or reading the facts of servers.
         warnings.extend(self.store.facts_warnings());
         if view.has_admission && !self.store.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
@@ -436,11 +412,10 @@ impl ServerTracker {
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
-        let ousted = self.store.ousted_names();
+        let running_former_owners = self.store.names_with_running_former_owner();
         let state = self.store.lock();
         let mut advice = Vec::new();
 
-        // Other instances provision servers too, and don't share their records with this one.
         if self.settings.is_partial {
             advice.push(
                 "this instance only knows the servers that it provisioned itself; add the section `fleet`, \
@@ -448,8 +423,8 @@ impl ServerTracker {
                     .to_owned(),
             );
         }
-        if let Some(name) = ousted.first() {
-            let names = counted(ousted.len(), "name", "names");
+        if let Some(name) = running_former_owners.first() {
+            let names = counted(running_former_owners.len(), "name", "names");
             advice.push(format!(
                 "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
                  credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#decommission-a-server"
@@ -517,7 +492,7 @@ impl ServerTracker {
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
                 // The lock prevents a reprovision request from being recorded between this check and
-                // `set_reprovision_in_progress`. `before_attempt` includes servers that are being configured by now.
+                // `set_reprovision_in_progress`.
                 let state = self.store.lock();
                 let mut awaited = state.records.awaited_records();
                 control.set_reprovision_in_progress(

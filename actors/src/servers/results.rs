@@ -1,25 +1,23 @@
-//! A sliding window over the results of the latest *changes*, that is, provisionings and renewals of servers. The
-//! canary rollout (`canary/limit.rs`) pauses if too many are bad, and slow start (`renewal/pace.rs`) grows with the good
-//! ones.
+//! A sliding window over the results of the latest provisionings of servers, including renewals. The canary rollout
+//! (`canary/limit.rs`) pauses if too many are bad, and slow start (`renewal/pace.rs`) grows with the good ones.
 //!
-//! [`ChangeResult::of`] derives a result from a server's record, and each server has at most one in a window. Results
-//! are ordered by the start of their changes. The order of their ends would mislead, because the results of servers
-//! that don't come back arrive last, and all together.
+//! [`ProvisioningResult::of`] derives a result from a server's record, and each server has at most one in a window.
+//! Results are ordered by the start of their provisionings. The order of their ends would mislead, because the results
+//! of servers that don't come back arrive last, and all together.
 
 use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::Identity;
 
 use super::failure::RecordFailureKind;
-use super::record::{LossInsight, RecordPhase, ServerChange, ServerRecord};
+use super::record::{LossCause, RecordPhase, ServerProvisioning, ServerRecord};
 use crate::servers::time::UnixMillis;
 
 /// Number of finished results that are kept.
 pub(crate) const WINDOW: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ChangeOutcome {
-    /// The change is under way.
+pub(crate) enum ProvisioningOutcome {
     UnderWay,
     /// The server has come into service, as far as this instance can tell.
     Confirmed,
@@ -35,26 +33,29 @@ pub(crate) enum ChangeOutcome {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ChangeResult {
-    pub change: ServerChange,
-    pub outcome: ChangeOutcome,
-    /// Since when the change has this outcome.
+pub(crate) struct ProvisioningResult {
+    pub provisioning: ServerProvisioning,
+    pub outcome: ProvisioningOutcome,
+    /// Since when the provisioning has this outcome.
     pub at: UnixMillis,
     /// For the canary rollout: the server was lost before it could use its new configuration, or with one that works
     /// elsewhere.
     pub is_configuration_blameless: bool,
 }
 
-impl ChangeResult {
-    /// The result of a server's latest change, from its record. `None` if the server has had no change that counts.
+impl ProvisioningResult {
+    /// The result of a server's latest provisioning, from its record. `None` if the server has had no provisioning that
+    /// counts.
     pub(crate) fn of(record: &ServerRecord) -> Option<Self> {
-        // `is_foreseen`: when we reprovisioned the server, we expected that it would be shut down (`is_retired`) or
-        // wait in provisioning mode (`Returned`). So this result says nothing about other servers.
-        if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
+        // We expected that the server would be shut down or wait in provisioning mode, so this result says nothing
+        // about other servers.
+        if record.is_expected_to_stay_out()
+            && (record.is_retired() || record.phase() == RecordPhase::Returned)
+        {
             return None;
         }
 
-        // The server's network is unmonitored or unreachable, so the change can be neither confirmed nor failed.
+        // The server's network is unmonitored or unreachable, so the provisioning can be neither confirmed nor failed.
         if record.is_unmonitored() || record.is_suspended() {
             return None;
         }
@@ -65,94 +66,101 @@ impl ChangeResult {
         }
 
         let outcome = match record.phase() {
-            _ if record.is_retired() => ChangeOutcome::Retired,
+            _ if record.is_retired() => ProvisioningOutcome::Retired,
             RecordPhase::Expected | RecordPhase::Configuring | RecordPhase::Restarting => {
                 match record.rescue() {
-                    // The previous change locked the server out, until the rescue script returned it to provisioning
-                    // mode. If that loss counted against a limit (`is_counted`), it keeps counting until the server
-                    // is in service, so that the mere start of a new change doesn't end a pause.
-                    Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
-                    _ => ChangeOutcome::UnderWay,
+                    // A lockout that counted against a limit keeps counting until the rescued server is in service, so
+                    // that the mere start of a new provisioning doesn't end a pause.
+                    Some(rescue) if rescue.still_counts_as_lost => {
+                        ProvisioningOutcome::Lost(rescue.cause.note().to_owned())
+                    }
+                    _ => ProvisioningOutcome::UnderWay,
                 }
             }
             // An `Absent` server was in service, and stopped responding through no change of ours. An `Unverified`
             // one was not seen by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.rollback {
-                Some(rollback) if rollback.unreachable_network.is_some() => ChangeOutcome::MovePostponed,
-                Some(rollback) => ChangeOutcome::Rollback(rollback.cause.clone()),
-                // A renewal only succeeds after the server's first authorization check, and fails if that is refused.
-                None if record.awaits_check() => ChangeOutcome::UnderWay,
-                None if record.failed_at().is_some() => {
-                    ChangeOutcome::Lost("the server refuses reprovision requests".to_owned())
+                Some(rollback) if rollback.unreachable_network.is_some() => {
+                    ProvisioningOutcome::MovePostponed
                 }
-                None => ChangeOutcome::Confirmed,
+                Some(rollback) => ProvisioningOutcome::Rollback(rollback.cause.clone()),
+                // A renewal only succeeds after the server's first authorization check, and fails if that is refused.
+                None if record.awaits_authorization_check() => ProvisioningOutcome::UnderWay,
+                None if record.failed_at().is_some() => {
+                    ProvisioningOutcome::Lost("the server refuses reprovision requests".to_owned())
+                }
+                None => ProvisioningOutcome::Confirmed,
             },
-            // A `Returned` server is stuck in provisioning mode after a reprovision request. A `Lost` one did not
-            // come back.
             RecordPhase::Returned | RecordPhase::Lost => {
-                ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())
+                ProvisioningOutcome::Lost(record.failure.clone().unwrap_or_default())
             }
         };
 
-        let change = record.change.clone()?;
-        // `NoReturn`: the server never reached provisioning mode. `ReplyWorks`: others are in service with the same
-        // configuration. `NotRestarted`: the server was never told to restart with it.
+        let provisioning = record.provisioning.clone()?;
         let is_configuration_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
-            || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
-        Some(Self { change, outcome, at: record.since, is_configuration_blameless })
+            || matches!(
+                provisioning.loss_cause,
+                Some(LossCause::ConfigurationWorksElsewhere | LossCause::NotRestarted)
+            );
+        Some(Self { provisioning, outcome, at: record.phase_since, is_configuration_blameless })
     }
 
     /// The result of a server's first provisioning, which counts for the canary limit.
     ///
-    /// The result still counts after a renewal has replaced `record.change`, so the record keeps it in `admitted`.
+    /// The result still counts after a renewal has replaced `record.provisioning`, so the record keeps it separately.
     pub(crate) fn of_first_provisioning(record: &ServerRecord) -> Option<Self> {
         if let Some(latest) = Self::of(record)
-            && !latest.change.is_renewal
+            && !latest.provisioning.is_renewal
         {
             return Some(latest);
         }
 
-        let (change, at) = *record.admitted.clone()?;
-        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_configuration_blameless: false })
+        let (provisioning, at) = *record.first_provisioning.clone()?;
+        Some(Self {
+            provisioning,
+            outcome: ProvisioningOutcome::Confirmed,
+            at,
+            is_configuration_blameless: false,
+        })
     }
 
     pub(crate) const fn is_lost(&self) -> bool {
-        matches!(self.outcome, ChangeOutcome::Lost(_))
+        matches!(self.outcome, ProvisioningOutcome::Lost(_))
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.outcome == ChangeOutcome::Confirmed
+        self.outcome == ProvisioningOutcome::Confirmed
     }
 
     pub(crate) fn is_under_way(&self) -> bool {
-        self.outcome == ChangeOutcome::UnderWay
+        self.outcome == ProvisioningOutcome::UnderWay
     }
 }
 
 /// At most one result for each server.
 #[derive(Debug, Default)]
-pub(crate) struct ChangeResults {
-    ordered: BTreeMap<(UnixMillis, Identity), ChangeResult>,
-    /// The start of each server's change, by which its result is found in `ordered`.
+pub(crate) struct ProvisioningResults {
+    ordered: BTreeMap<(UnixMillis, Identity), ProvisioningResult>,
+    /// The start of each server's provisioning, by which its result is found in `ordered`.
     started: HashMap<Identity, UnixMillis>,
     /// The numbers of results in `ordered` that are under way, and that are lost.
     under_way: usize,
     lost: usize,
-    /// Changes that began before this no longer count.
+    /// Provisionings that began before this no longer count.
     from: UnixMillis,
 }
 
-impl ChangeResults {
-    pub(crate) fn get(&self, host: &Identity) -> Option<&ChangeResult> {
+impl ProvisioningResults {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&ProvisioningResult> {
         let started = *self.started.get(host)?;
         self.ordered.get(&(started, host.clone()))
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Identity, &ChangeResult)> + Clone {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Identity, &ProvisioningResult)> + Clone {
         self.ordered.iter().map(|((_, host), result)| (host, result))
     }
 
-    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &ChangeResult> + Clone {
+    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &ProvisioningResult> + Clone {
         self.ordered.values()
     }
 
@@ -160,7 +168,7 @@ impl ChangeResults {
         self.lost
     }
 
-    pub(crate) fn remove(&mut self, host: &Identity) -> Option<ChangeResult> {
+    pub(crate) fn remove(&mut self, host: &Identity) -> Option<ProvisioningResult> {
         let started = self.started.remove(host)?;
         let old = self.ordered.remove(&(started, host.clone()))?;
 
@@ -173,13 +181,13 @@ impl ChangeResults {
         Some(old)
     }
 
-    /// Sets a server's result, and evicts the oldest finished one if the window is full. Returns false if the change
-    /// is too old to count.
-    pub(crate) fn insert(&mut self, host: &Identity, result: ChangeResult) -> bool {
+    /// Sets a server's result, and evicts the oldest finished one if the window is full. Returns false if the
+    /// provisioning is too old to count.
+    pub(crate) fn insert(&mut self, host: &Identity, result: ProvisioningResult) -> bool {
         self.remove(host);
 
-        // A change that is under way is kept whenever it began, because its server is still unconfirmed.
-        if result.change.started < self.from && !result.is_under_way() {
+        // A provisioning that is under way is kept whenever it began, because its server is still unconfirmed.
+        if result.provisioning.started < self.from && !result.is_under_way() {
             return false;
         }
 
@@ -189,8 +197,8 @@ impl ChangeResults {
         if result.is_lost() {
             self.lost += 1;
         }
-        self.started.insert(host.clone(), result.change.started);
-        self.ordered.insert((result.change.started, host.clone()), result);
+        self.started.insert(host.clone(), result.provisioning.started);
+        self.ordered.insert((result.provisioning.started, host.clone()), result);
 
         let finished = self.ordered.len() - self.under_way;
         if finished > WINDOW {
@@ -202,7 +210,7 @@ impl ChangeResults {
         true
     }
 
-    /// Disregards the changes that began before this time. Returns false if they were disregarded already.
+    /// Disregards the provisionings that began before this time. Returns false if they were disregarded already.
     pub(crate) fn start_over(&mut self, from: UnixMillis) -> bool {
         if from <= self.from {
             return false;
@@ -215,21 +223,21 @@ impl ChangeResults {
         true
     }
 
-    /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start of the
-    /// first.
+    /// Finds the latest `count` confirmed provisionings in a row that all satisfy `counts`, and returns the start of
+    /// the first.
     ///
-    /// Changes that are under way don't interrupt a streak. After such a streak, callers disregard the earlier losses,
-    /// which can end a pause.
+    /// Provisionings that are under way don't interrupt a streak. After such a streak, callers disregard the earlier
+    /// losses, which can end a pause.
     pub(crate) fn latest_streak(
         &self,
         count: usize,
-        counts: impl Fn(&ChangeResult) -> bool,
+        counts: impl Fn(&ProvisioningResult) -> bool,
     ) -> Option<UnixMillis> {
         let mut streak = 0;
         for result in self.values().rev().filter(|result| !result.is_under_way()) {
             streak = if result.is_confirmed() && counts(result) { streak + 1 } else { 0 };
             if streak >= count {
-                return Some(result.change.started);
+                return Some(result.provisioning.started);
             }
         }
         None

@@ -68,9 +68,8 @@ pub trait RunningServers: Send + Sync {
     /// Pings a running server.
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
 
-    /// Pings one of several machines with this name. The `Addressee` selects it by a mark in its facts, or ignores
-    /// replies that are signed with older tokens.
-    fn ping_only<'a>(&'a self, host: &'a Identity, _: Addressee) -> BoxFuture<'a, PingResult> {
+    /// Pings the one that the `Addressee` selects among several machines with this name.
+    fn ping_addressee<'a>(&'a self, host: &'a Identity, _: Addressee) -> BoxFuture<'a, PingResult> {
         self.ping(host)
     }
 
@@ -83,10 +82,13 @@ pub trait RunningServers: Send + Sync {
     ) -> BoxFuture<'a, Result<bool, ServerRequestError>>;
 
     /// Pings a machine in provisioning mode.
-    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
+    fn ping_in_provisioning_mode<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
 
     /// Shuts down a machine in provisioning mode. Fails only if it refuses.
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>>;
+    fn shut_down_in_provisioning_mode<'a>(
+        &'a self,
+        host: &'a Identity,
+    ) -> BoxFuture<'a, Result<(), ServerRequestError>>;
 
     /// Runs a fleet scan, which returns all running servers.
     fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>>;
@@ -142,14 +144,14 @@ impl RunningServers for FleetConnection {
     }
 
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
-        self.ping_only(host, Addressee::default())
+        self.ping_addressee(host, Addressee::default())
     }
 
-    fn ping_only<'a>(&'a self, host: &'a Identity, addressee: Addressee) -> BoxFuture<'a, PingResult> {
+    fn ping_addressee<'a>(&'a self, host: &'a Identity, addressee: Addressee) -> BoxFuture<'a, PingResult> {
         Box::pin(ping(&self.links, host, addressee))
     }
 
-    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+    fn ping_in_provisioning_mode<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
         Box::pin(ping(std::slice::from_ref(&self.provisioning), host, Addressee::default()))
     }
 
@@ -164,7 +166,10 @@ impl RunningServers for FleetConnection {
         })
     }
 
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
+    fn shut_down_in_provisioning_mode<'a>(
+        &'a self,
+        host: &'a Identity,
+    ) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         Box::pin(async move {
             self.send_with_token(&self.provisioning, host, "shutdown", ServerRoute::default()).await.map(drop)
         })

@@ -19,8 +19,6 @@ use crate::vault::VaultError;
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
 
-// The instance has no signing token that expires, and no credentials of its own for the broker. It is always the one
-// that renews servers.
 impl InstancePort for SingleInstance {
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
         Box::pin(async { Ok(None) })
@@ -101,7 +99,6 @@ impl ServerTracker {
         };
 
         let settings = TrackerSettings {
-            // The canary rollout then neither delays nor pauses provisioning.
             canary: CanarySettings { only_warns: true, ..CanarySettings::default() },
             clock: Arc::new(now),
             ..TrackerSettings::for_tests(control, journal.clone(), recorder.clone())

@@ -8,9 +8,6 @@
 //!
 //! A field that a loop waits on is private to this file or to its feature. The methods that change such a field note which [`Waiter`] is affected,
 //! and the guard of `ServerStore::lock_mut` wakes those loops when it is dropped. So no caller can forget to wake one.
-//!
-//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
-//! the helper adds to it.
 
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
@@ -58,9 +55,7 @@ pub(crate) struct TrackerState {
     pub fleet_scan: FleetScanState,
     /// Which broker networks are reachable, and have been scanned.
     pub networks: NetworkState,
-    /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
-    /// The settings of the canary rollout.
     pub(crate) canary: CanarySettings,
     /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
     orders: OperatorOrders,
@@ -100,7 +95,7 @@ impl TrackerState {
         let old = self.records.set(host, record);
 
         // What was noted about the previous record may no longer be true.
-        let phase_and_start = |record: &ServerRecord| (record.phase, record.since);
+        let phase_and_start = |record: &ServerRecord| (record.phase, record.phase_since);
         let has_new_phase = old
             .as_ref()
             .is_some_and(|old| Some(phase_and_start(old)) != self.records.get(host).map(phase_and_start));
@@ -108,17 +103,13 @@ impl TrackerState {
             self.fleet_scan.silent.remove(host);
         }
         self.renewal.backoffs.remove(host);
-        // `doubted` has the bound names that answered in provisioning mode after their restart. That only counts as a
-        // failure once the machine has attested its host key.
-        self.fleet_scan.doubted.remove(host);
-        // `contested` has the servers that we reprovision although another machine waits in provisioning mode under
-        // their name. An entry only applies while the server is on its way to provisioning mode.
+        self.fleet_scan.awaiting_attestation.remove(host);
+        // A duplicate is only tolerated while the server is on its way to provisioning mode.
         if self.records.phase(host) != Some(RecordPhase::Expected) {
-            self.fleet_scan.contested.remove(host);
+            self.fleet_scan.tolerated_duplicates.remove(host);
         }
 
-        // The server is back from a renewal, and its first authorization check has no result yet.
-        if self.records.get(host).is_some_and(ServerRecord::awaits_check) {
+        if self.records.get(host).is_some_and(ServerRecord::awaits_authorization_check) {
             self.wake(&[Waiter::Authorization]);
         }
         self.wake(&[Waiter::Canary, Waiter::Confirmation, Waiter::Renewal, Waiter::Readers]);
@@ -134,7 +125,7 @@ impl TrackerState {
     /// Schedules an immediate ping, if the confirmation loop is waiting for this server.
     pub(crate) fn ping_soon(&mut self, host: &Identity) {
         if let Some(awaited) = self.records.awaited.get_mut(host) {
-            awaited.next_check = Some(Instant::now());
+            awaited.next_ping = Some(Instant::now());
             self.wake(&[Waiter::Confirmation]);
         }
     }
@@ -147,25 +138,21 @@ impl TrackerState {
 
     /// Makes the confirmation loop ping an absent server, because there is a sign that it is back.
     pub(crate) fn await_absent(&mut self, host: &Identity) {
-        self.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
+        self.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_ping: None });
         self.wake(&[Waiter::Confirmation]);
     }
 
-    /// Notes that a complete fleet scan has ended: our own, or with `is_reported` one that another instance has
-    /// reported.
-    ///
-    /// Only our own scan sets `was_taken`. Until then, a name without a record may be that of a running server. While
-    /// `is_reported` is set, no server is reprovisioned, because running servers may be able to forge a report.
-    pub(crate) fn note_fleet_scan(&mut self, is_reported: bool) {
-        self.fleet_scan.was_taken |= !is_reported;
-        self.fleet_scan.is_reported = is_reported;
+    /// Notes that a complete fleet scan has ended, which may be one that another instance has reported.
+    pub(crate) fn note_fleet_scan(&mut self, is_from_other_instance: bool) {
+        self.fleet_scan.has_completed_own_scan |= !is_from_other_instance;
+        self.fleet_scan.is_from_other_instance = is_from_other_instance;
         self.wake(&[Waiter::Readers]);
     }
 
     /// Notes that our own fleet scan has lost replies. It replaces another instance's report, so that renewal
     /// continues, but a name without a record may still be that of a running server.
     pub(crate) fn note_incomplete_scan(&mut self) {
-        self.fleet_scan.is_reported = false;
+        self.fleet_scan.is_from_other_instance = false;
         self.wake(&[Waiter::Readers]);
     }
 
@@ -192,19 +179,19 @@ impl TrackerState {
         self.wake(&[Waiter::Canary]);
     }
 
-    /// Implements `resume`: clears all present failures of renewal, and lets the canary rollout disregard all changes
+    /// Implements `resume`: clears all present failures of renewal, and lets the canary rollout disregard all results
     /// so far.
     pub(crate) fn clear_failures(&mut self, now: UnixMillis) {
-        // Changes that began in this very millisecond no longer count either.
-        self.change_orders(|orders| orders.resumed = UnixMillis(now.0 + 1));
+        // Provisionings that began in this very millisecond no longer count either.
+        self.change_orders(|orders| orders.resumed_at = UnixMillis(now.0 + 1));
         self.inherit_pause(None);
         self.advance(now);
     }
 
-    /// Updates the canary limits and slow start (`pace`) for the results so far, and for the time that has passed.
+    /// Updates the canary limits and slow start for the results so far, and for the time that has passed.
     pub(crate) fn advance(&mut self, now: UnixMillis) {
-        self.records.canary_limits.advance(now, self.orders.resumed);
-        self.records.pace.advance(now, self.orders.resumed, &self.canary);
+        self.records.canary_limits.advance(now, self.orders.resumed_at);
+        self.records.pace.advance(now, self.orders.resumed_at, &self.canary);
     }
 
     /// Notes that the helper and our signing keys have worked for a server. `revision` becomes the latest revision.
@@ -235,10 +222,9 @@ impl TrackerState {
     pub(crate) fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
         let has_expired = record.credential.has_expired(now) && !self.may_be_outdated(record);
         // A server with an expired certificate never returns to provisioning mode. With an expired token, that depends
-        // on its version of Choria (`returns_by_itself`). Without `token_validity`, we issue certificates.
+        // on its version of Choria. Without `token_validity`, we issue certificates.
         let stays_out = self.records.schedule.token_validity.is_none()
             || record.credential.returns_by_itself == Some(false);
-        // A retired server is absent because the rules or the helper have shut it down.
         stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
@@ -249,11 +235,8 @@ impl TrackerState {
     }
 
     /// Whether the record's credentials were last issued or seen before the records were restored.
-    ///
-    /// `orders.restored` is when an instance last found its journal to be from a backup, or to lack writes.
-    /// `record.verified` is when the running server last proved that it has the recorded token.
     pub(crate) fn predates_restore(&self, record: &ServerRecord) -> bool {
-        let known_at = record.credential.issued.max(record.verified);
-        !known_at.is_unset() && known_at < self.orders.restored.seconds()
+        let known_at = record.credential.issued.max(record.token_verified_at);
+        !known_at.is_unset() && known_at < self.orders.restored_at.seconds()
     }
 }

@@ -15,7 +15,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::record::{RecordPhase, ServerRecord};
-use super::results::{ChangeOutcome, ChangeResult};
+use super::results::{ProvisioningOutcome, ProvisioningResult};
 use crate::canary::limit::CanaryLimits;
 use crate::model::PreflightReason;
 use crate::model::network::{NetworkName, Placement};
@@ -34,7 +34,7 @@ pub(crate) struct Awaited {
     /// Since when this process could have seen the server in its present phase.
     pub since: Instant,
     /// When to ping the server next. `None` until the first ping is planned.
-    pub next_check: Option<Instant>,
+    pub next_ping: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -43,15 +43,15 @@ pub(crate) struct RecordTable {
     servers: BTreeMap<Identity, Box<ServerRecord>>,
     /// For servers that the helper has renamed: the name in the record, by the name under which the server runs.
     renamed: HashMap<Identity, Identity>,
-    /// Servers with a change in progress, or out of service after one. The confirmation loop pings them.
+    /// Servers with a provisioning in progress, or out of service after one. The confirmation loop pings them.
     pub(super) awaited: HashMap<Identity, Awaited>,
     /// The number of the canary rollout's slot that each new server holds until it is confirmed, and the digest of
     /// the server's brokers.
     slots: HashMap<Identity, (u64, Option<u64>)>,
     /// The number of confirmed servers that use each set of brokers, by its digest.
     confirmed_brokers: HashMap<u64, usize>,
-    /// This instance has no fleet connection, so a change counts as good unless its server comes back in provisioning
-    /// mode.
+    /// This instance has no fleet connection, so a provisioning counts as good unless its server comes back in
+    /// provisioning mode.
     lacks_fleet_connection: bool,
     /// For each revision: the results of its new servers, and how many servers may be unconfirmed at once.
     pub(crate) canary_limits: CanaryLimits,
@@ -161,7 +161,7 @@ impl RecordTable {
 
     /// Calls `plan` for each awaited server whose ping is due or not planned yet. Returns the time of the earliest
     /// ping among the other servers.
-    pub(crate) fn plan_checks(
+    pub(crate) fn plan_pings(
         &mut self,
         now: Instant,
         mut plan: impl FnMut(&Identity, &ServerRecord, &mut Awaited),
@@ -169,7 +169,7 @@ impl RecordTable {
         let mut first_planned: Option<Instant> = None;
 
         for (host, awaited) in &mut self.awaited {
-            if let Some(at) = awaited.next_check.filter(|at| *at > now) {
+            if let Some(at) = awaited.next_ping.filter(|at| *at > now) {
                 first_planned = Some(first_planned.map_or(at, |first| first.min(at)));
             } else if let Some(record) = self.servers.get(host) {
                 plan(host, record, awaited);
@@ -179,7 +179,7 @@ impl RecordTable {
     }
 
     /// Sets the start of the time within which a server has to come into service.
-    pub(crate) fn await_from(&mut self, host: &Identity, since: Instant) {
+    pub(crate) fn set_awaited_since(&mut self, host: &Identity, since: Instant) {
         if let Some(awaited) = self.awaited.get_mut(host) {
             awaited.since = since;
         }
@@ -195,13 +195,13 @@ impl RecordTable {
     }
 
     /// Whether no confirmed server uses the brokers with this digest. False if the brokers are not known.
-    pub(crate) fn are_untried(&self, brokers: Option<u64>) -> bool {
+    pub(crate) fn are_brokers_untried(&self, brokers: Option<u64>) -> bool {
         brokers.is_some_and(|brokers| !self.confirmed_brokers.contains_key(&brokers))
     }
 
     /// The number of slots whose servers don't have untried brokers.
     pub(crate) fn slots_with_tried_brokers(&self) -> usize {
-        self.slots.values().filter(|(_, brokers)| !self.are_untried(*brokers)).count()
+        self.slots.values().filter(|(_, brokers)| !self.are_brokers_untried(*brokers)).count()
     }
 
     /// Updates `confirmed_brokers` for a record that is about to be replaced.
@@ -226,10 +226,10 @@ impl RecordTable {
         }
     }
 
-    /// Sets `login`, the digest of the client identity that sends authorization checks. An answer only holds for the
-    /// identity that asked, so all checks are rescheduled when the identity changes.
-    pub(crate) fn check_as(&mut self, login: u64) {
-        if self.authorization_checks.login.replace(login) == Some(login) {
+    /// Sets the digest of the client identity that sends authorization checks. An answer only holds for the identity
+    /// that asked, so all checks are rescheduled when the identity changes.
+    pub(crate) fn set_client_identity(&mut self, client_identity: u64) {
+        if self.authorization_checks.client_identity.replace(client_identity) == Some(client_identity) {
             return;
         }
 
@@ -245,7 +245,7 @@ impl RecordTable {
     }
 
     /// Puts a server back into the renewal schedule at its regular time. If that has passed, it is due at once.
-    pub(crate) fn plan_again(&mut self, host: &Identity) {
+    pub(crate) fn reschedule_renewal(&mut self, host: &Identity) {
         if let Some(record) = self.servers.get(host) {
             self.schedule.add(host, record);
         }
@@ -261,7 +261,7 @@ impl RecordTable {
     /// Notes in memory that a server in service has answered. This is not worth a write.
     pub(crate) fn note_answer(&mut self, host: &Identity, seen: UnixMillis) {
         if let Some(record) = self.serving_mut(host) {
-            record.seen = seen;
+            record.last_seen = seen;
             record.failure = None;
         }
     }
@@ -301,11 +301,10 @@ impl RecordTable {
         self.servers.get_mut(host).map(Box::as_mut).filter(|record| record.phase() == RecordPhase::Serving)
     }
 
-    /// Takes in a record that another instance wrote just before our attempt to provision the server. If that attempt
-    /// changes nothing, that record is restored. See [`ServerRecord::note_predecessor`].
-    pub(crate) fn note_predecessor(&mut self, host: &Identity, other: ServerRecord) {
+    /// See [`ServerRecord::update_record_to_restore`].
+    pub(crate) fn update_record_to_restore(&mut self, host: &Identity, other: ServerRecord) {
         if let Some(record) = self.servers.get_mut(host) {
-            record.note_predecessor(other);
+            record.update_record_to_restore(other);
         }
     }
 
@@ -332,22 +331,21 @@ impl RecordTable {
         let Some(new) = new else { return old };
         if let Some(name) = &new.serves_as {
             // A fleet scan may have found the server under its new name before this record arrived. The record that the
-            // scan created (`is_only_sighted`) is dropped, or the server would be listed twice.
-            if self.get(name).is_some_and(ServerRecord::is_only_sighted) {
+            // scan created is dropped, or the server would be listed twice.
+            if self.get(name).is_some_and(ServerRecord::is_only_seen_running) {
                 self.discard(name);
             }
             self.renamed.insert(name.clone(), host.clone());
         }
 
-        // The confirmation loop pings the servers that are `expected`, `configuring` or `restarting`, and those that
-        // are `lost` or `returned`, because these may still come into service.
+        // A server that is stuck out of service may still come into service, so it is pinged too.
         if new.phase().is_under_way() || new.phase().is_stuck_out_of_service() {
             // An update within the same phase must not restart the wait.
             let is_same_phase =
-                old.as_ref().is_some_and(|old| old.phase == new.phase && old.since == new.since);
+                old.as_ref().is_some_and(|old| old.phase == new.phase && old.phase_since == new.phase_since);
             let awaited = match awaited {
                 Some(awaited) if is_same_phase => awaited,
-                _ => Awaited { since: Instant::now(), next_check: None },
+                _ => Awaited { since: Instant::now(), next_ping: None },
             };
             self.awaited.insert(host.clone(), awaited);
         }
@@ -360,11 +358,11 @@ impl RecordTable {
 
     /// Passes the result of the server's first provisioning to the canary limits.
     fn update_canary_limits(&mut self, host: &Identity, new: Option<&ServerRecord>) {
-        let result = new.and_then(ChangeResult::of_first_provisioning);
+        let result = new.and_then(ProvisioningResult::of_first_provisioning);
         let result = match new.map(ServerRecord::phase) {
             // No ping can confirm the server, so it counts as confirmed as soon as it restarts.
             Some(RecordPhase::Restarting) if self.lacks_fleet_connection => {
-                result.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result })
+                result.map(|result| ProvisioningResult { outcome: ProvisioningOutcome::Confirmed, ..result })
             }
             // Without the fleet connection, no server is reprovisioned, so this one is upgrading Choria. That says
             // nothing about its configuration.
@@ -380,18 +378,18 @@ impl RecordTable {
     /// that a revision works.
     fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         // A failure restarts slow start, unless we expected that the server would not come back.
-        if let Some(at) = new.filter(|new| !new.is_foreseen()).and_then(ServerRecord::failed_at) {
+        if let Some(at) = new.filter(|new| !new.is_expected_to_stay_out()).and_then(ServerRecord::failed_at) {
             self.pace.note_failure(at);
         }
 
-        let result = new.and_then(ChangeResult::of);
+        let result = new.and_then(ProvisioningResult::of);
         if let Some(result) = &result {
-            self.canary_limits.note(&result.change);
+            self.canary_limits.note(&result.provisioning);
         }
 
-        let renewal = result.filter(|result| result.change.is_renewal);
+        let renewal = result.filter(|result| result.provisioning.is_renewal);
         let renewed_with = match &renewal {
-            Some(result) if result.is_confirmed() => Some(result.change.revision.clone()),
+            Some(result) if result.is_confirmed() => Some(result.provisioning.revision.clone()),
             _ => None,
         };
 
@@ -408,22 +406,20 @@ impl RecordTable {
 
         let old = self.servers.get(host);
 
-        // `remove` drops the preflight result, `mark_stale` keeps it until a new check, and `reset` drops it and
-        // queues a new check.
         match (old, new) {
             (_, None) => self.preflight_results.remove(host),
             // We have no connection to the server's network, so we cannot renew the server.
             (_, Some(new)) if new.is_unmonitored() => self.preflight_results.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
-                // The snapshot is the same, so the result is kept unless one of two things has changed. `verified` is
-                // when the running server presented its token for a record that was in doubt. `answer` is its answer to
-                // an authorization check, which can refute `CallerDenied`: the prediction, from the server's action
-                // policy, that it would refuse our reprovision request.
+                // The snapshot is the same, so the result is kept unless the server has since proven its token, or has
+                // answered an authorization check, which can refute a predicted refusal.
                 let is_in_doubt = self
                     .preflight_results
                     .get(host)
                     .is_some_and(|found| found.reason == Some(PreflightReason::CallerDenied));
-                if old.verified != new.verified || (is_in_doubt && old.answer != new.answer) {
+                if old.token_verified_at != new.token_verified_at
+                    || (is_in_doubt && old.authorization_result != new.authorization_result)
+                {
                     self.preflight_results.mark_stale(host);
                 }
             }
@@ -441,11 +437,10 @@ impl RecordTable {
 
         self.authorization_checks.note(host, new);
 
-        // `is_configured` excludes the servers that were sent to an unmonitored network, so `is_out_of_sight` adds
-        // them. `has_unreadable_steps`: an outstanding step is in a part of the record that this instance can't
-        // decrypt.
         let in_service = new.filter(|new| {
-            (new.is_configured() || new.is_out_of_sight()) && new.has_served() && !new.is_in_renewal()
+            (new.is_configured() || new.was_sent_to_unmonitored_network())
+                && new.has_served()
+                && !new.is_in_renewal()
         });
         if in_service.is_some_and(|new| new.has_outstanding_steps() || new.has_unreadable_steps()) {
             self.with_outstanding_steps.insert(host.clone());
@@ -453,9 +448,9 @@ impl RecordTable {
             self.with_outstanding_steps.remove(host);
         }
 
-        // `awaits_check`: the server is back in service, but its renewal stays open until its first authorization check
-        // has a result.
-        if new.is_some_and(|new| new.is_in_renewal() || new.awaits_check() || new.failed_at().is_some()) {
+        if new.is_some_and(|new| {
+            new.is_in_renewal() || new.awaits_authorization_check() || new.failed_at().is_some()
+        }) {
             self.open_renewals.insert(host.clone());
         } else {
             self.open_renewals.remove(host);

@@ -24,7 +24,6 @@ use crate::servers::running::{AuthorizationChecker, FactReader};
 pub struct TrackerSettings {
     /// The name of this instance.
     pub identity: String,
-    /// The settings of the canary rollout.
     pub canary: CanarySettings,
     pub renewal: RenewalSettings,
     /// What happens to a machine in provisioning mode whose name also answers as a running server: it is provisioned
@@ -52,8 +51,7 @@ pub struct TrackerSettings {
     pub shared: Option<SharedStore>,
     /// Which machine may have which name. `None` if any machine may have any name.
     pub admissions: Option<Arc<Admissions>>,
-    /// Tells the actor that schedules provisioning attempts about confirmed and reprovisioned servers. Despite its
-    /// name, this is not the fleet connection.
+    /// Tells the scheduler about confirmed and reprovisioned servers.
     pub scheduler: Arc<dyn SeenPort>,
     /// This instance's run state: whether it is paused, stopping or the leader.
     pub control: ControlHandle,

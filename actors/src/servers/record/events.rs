@@ -5,45 +5,14 @@
 //! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
 //! count against the failure limit of renewal.
 //!
-//! # Versions
-//!
-//! Of two copies of a record, the higher version wins. An event that begins a change or makes a request raises the
-//! version to the current time in milliseconds (`max(now.0)`), and most others only add one. So an instance that was
-//! frozen during an old change can't overwrite a newer one.
-//!
-//! # Fields of the record
-//!
-//! - `change` is the latest provisioning or renewal. Its `rollback_identity` is set while the server may be rolled
-//!   back, and `rollback` is set after a rollback.
-//! - `request` is an operator's open request to reprovision the server, and `refusal` the server's refusal of our last
-//!   reprovision request. `answer` is its answer to the latest authorization check.
-//! - `token` is the digest of the token with which the server must answer to confirm the change, and `serves_as` is the
-//!   name that its configuration gives it.
-//! - `failure` says why the server is out of service, and ends with the phase. `failed_at` makes the server count
-//!   against the failure limit, and stays until the server works again.
-//! - `sealed` is the record's encrypted part, which only stays in memory if we can't decrypt it. `sealed_debt` is set
-//!   if that part has an outstanding provider step.
-//! - `lost` repeats the phase for earlier releases. `served_before` remembers that a server has been in service.
-//!
-//! # Out of service
-//!
-//! The field `out_of_service` says why we have taken the server out of service. A renewal passes these values:
-//!
-//! 1. `ReprovisionSent`, with the record from `before` the request.
-//! 2. `InAttempt` while an attempt configures the server, with the record from `before` that attempt. `in_attempt` builds
-//!    this value, and `before_attempt` returns that record, or else the present one.
-//! 3. `Reconfigured`, until the server is in service. Its `reprovision` is the record as of the request.
-//! 4. `No`.
-//!
-//! `Unchanged` restores `before`. That record is normally only in this process's memory, but is stored, and read back
-//! as `reprovision`, if another process may need it for a rollback. `as_stored` reduces `out_of_service` to what is
-//! stored. `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then
-//! derives `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
+//! Of two copies of a record, the higher version wins. An event that begins a provisioning or makes a request raises
+//! the version to the current time in milliseconds, and most others only add one. So an instance that was frozen during
+//! an old provisioning can't overwrite a newer one.
 
 use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::{
-    CanarySlot, LossInsight, PlannedChange, RecordPhase, ReprovisionRequest, ServerChange, ServerRecord,
+    CanarySlot, LossCause, PlannedChange, RecordPhase, ReprovisionRequest, ServerProvisioning, ServerRecord,
 };
 use crate::model::network::Placement;
 use crate::renewal::authorization_schedule::AuthorizationResult;
@@ -60,14 +29,14 @@ use crate::snapshot::SealedSnapshot;
 #[derive(Debug, Clone)]
 pub(crate) enum RecordEvent {
     /// `reprovision` is about to be sent.
-    Reprovisioning(ServerChange),
+    Reprovisioning(ServerProvisioning),
     /// An emergency renewal does not send the configuration with this diff now, so the server waits in provisioning
     /// mode.
     Withheld(ReplyDiff),
     /// `configure` is about to be sent.
-    Configuring(ServerChange, Box<PlannedChange>, Option<CanarySlot>),
+    Configuring(ServerProvisioning, Box<PlannedChange>, Option<CanarySlot>),
     /// The reprovision request or the provisioning attempt has changed nothing, so the earlier record is restored.
-    Unchanged,
+    HadNoEffect,
     /// The server was told to upgrade Choria instead of being configured.
     Updating,
     /// The server was configured, or may have been.
@@ -75,67 +44,68 @@ pub(crate) enum RecordEvent {
     /// The server may have been configured, but has not answered `configure`, and so is not told to restart.
     ConfigureUnanswered,
     /// The server was not seen in time, and this instance can't ping it. So it becomes `Unverified`, and not `Lost`.
-    Unseen,
+    Unverifiable,
     /// The server is stuck in provisioning mode after a reprovision request, for this reason.
     Returned(RecordFailure),
     /// The server has answered as a running server.
     Answered,
     /// The server has presented a token that it got elsewhere.
-    Discovered(ServerCredential),
+    OtherTokenShown(ServerCredential),
     /// The server did not come back after a change of ours, for this reason.
     Lost(RecordFailure),
     /// The server has not responded for a long time.
-    Silent,
-    /// Like `Silent`, but only since the server's credentials have expired. The broker has most likely refused it, so
-    /// it counts as lost instead of switched off.
+    WentAbsent,
+    /// Like `WentAbsent`, but only since the server's credentials have expired. The broker has most likely refused it,
+    /// so it counts as lost instead of switched off.
     Expired,
     /// The rules or the helper have shut the server down after a reprovision request.
     Retired,
     /// An operator has requested that the server be reprovisioned.
     Requested(ReprovisionRequest),
     /// The operator's request was canceled. All instances may record this, so the resulting version must lose against
-    /// any change that one of them has begun.
-    Cancelled,
+    /// any provisioning that one of them has begun.
+    RequestCancelled,
     /// The reprovision request had no effect, for this reason.
     Refused(String),
     /// The snapshot was rewritten: with another key, without its configuration, or with its facts in another place.
     Resealed(SealedSnapshot),
     /// The server has presented the token that its record describes.
-    Verified,
+    TokenVerified,
     /// The server must not be rolled back, for example because it is about to be shut down.
     RollbackRuledOut,
     /// More is known about why the server did not come back.
-    LossExplained(LossInsight),
+    LossExplained(LossCause),
     /// An authorization check has a result.
     AuthorizationChecked(AuthorizationResult),
     /// The first authorization check after a renewal could not be sent, or got no answer.
     CheckTimedOut,
     /// A step with `once` has become outstanding, or was done or undone.
-    Steps(Box<OnceSteps>),
+    OnceStepsChanged(Box<OnceSteps>),
     /// A fleet scan has shown the server's network.
-    Located(Placement),
-    /// The server's network has become unreachable during a change, or with `false`, reachable again.
+    NetworkFound(Placement),
+    /// The server's network has become unreachable during a provisioning, or with `false`, reachable again.
     Suspended(bool),
 }
 
 impl ServerRecord {
     /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
     ///
-    /// `has_steps` means that the record tracks provider steps with `once`, and so is kept even if the server had no
-    /// record before. `base` is the record for a new phase; see `after`.
-    fn unchanged(&self, has_steps: bool, base: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
+    /// A record that tracks provider steps with `once` is kept even if the server had no record before.
+    fn after_no_effect(&self, has_steps: bool, base: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
         let version = base.version;
         Some(match self.out_of_service.before() {
-            // The server had no record before this change.
+            // The server had no record before this provisioning.
             Some(before) if before.phase.is_none() && !has_steps => return None,
             Some(before) if before.phase.is_none() => {
-                (RecordPhase::Unverified, Self { version, since: now, ..Self::default() })
+                (RecordPhase::Unverified, Self { version, phase_since: now, ..Self::default() })
             }
             // The slot of an upgrade ended with this attempt.
             Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
             // `before` is not stored, so it is missing if another process sent the reprovision request. The
             // server is still in service.
-            None => (RecordPhase::Serving, Self { out_of_service: OutOfService::No, change: None, ..base }),
+            None => {
+                (RecordPhase::Serving, Self { out_of_service: OutOfService::No, provisioning: None, ..base })
+            }
         })
     }
 
@@ -143,7 +113,7 @@ impl ServerRecord {
     fn in_next_phase(&self, version: i64, now: UnixMillis) -> Self {
         Self {
             version,
-            since: now,
+            phase_since: now,
             slot: None,
             failure: None,
             failure_kind: None,
@@ -163,113 +133,111 @@ impl ServerRecord {
         let failed_at = self.failed_at_after(&event, now);
 
         let (phase, record) = match event {
-            RecordEvent::Steps(steps) => {
+            RecordEvent::OnceStepsChanged(steps) => {
                 once = Some(steps);
                 (self.phase(), Self { version, ..self.clone() })
             }
-            RecordEvent::Reprovisioning(change) => {
-                (RecordPhase::Expected, self.reprovisioning(change, base, now))
+            RecordEvent::Reprovisioning(provisioning) => {
+                (RecordPhase::Expected, self.reprovisioning(provisioning, base, now))
             }
-            RecordEvent::Configuring(change, planned, slot) if planned.rollback.is_some() => {
-                (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..base }, now))
-            }
-            RecordEvent::Configuring(change, planned, slot) => {
-                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..base }, now))
-            }
-            RecordEvent::Unchanged => self.unchanged(once.is_some(), base, now)?,
+            RecordEvent::Configuring(provisioning, planned, slot) if planned.rollback.is_some() => (
+                RecordPhase::Configuring,
+                self.rolling_back(provisioning, *planned, Self { slot, ..base }, now),
+            ),
+            RecordEvent::Configuring(provisioning, planned, slot) => (
+                RecordPhase::Configuring,
+                self.configuring(provisioning, *planned, Self { slot, ..base }, now),
+            ),
+            RecordEvent::HadNoEffect => self.after_no_effect(once.is_some(), base, now)?,
             RecordEvent::Updating => (RecordPhase::Expected, self.updating(base)),
-            RecordEvent::Configured => {
-                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..base })
-            }
+            RecordEvent::Configured => (
+                RecordPhase::Restarting,
+                Self { slot: self.slot, provisioning: self.provisioning_with_loss_cause(None), ..base },
+            ),
             // The server was not restarted, so a rollback target stays stored, and a loss is not blamed on the
             // configuration.
             RecordEvent::ConfigureUnanswered => {
-                let change = self.change_with(Some(LossInsight::NotRestarted));
+                let provisioning = self.provisioning_with_loss_cause(Some(LossCause::NotRestarted));
                 (
                     RecordPhase::Restarting,
-                    Self { slot: self.slot, change, out_of_service: self.out_of_service.as_stored(), ..base },
+                    Self {
+                        slot: self.slot,
+                        provisioning,
+                        out_of_service: self.out_of_service.as_stored(),
+                        ..base
+                    },
                 )
             }
-            RecordEvent::Unseen => {
+            RecordEvent::Unverifiable => {
                 // In `Expected`, the server was only told to upgrade, which says nothing about the revision.
-                let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
-                (RecordPhase::Unverified, Self { change, ..base })
+                let provisioning =
+                    if self.phase() == RecordPhase::Expected { None } else { self.provisioning.clone() };
+                (RecordPhase::Unverified, Self { provisioning, ..base })
             }
             RecordEvent::Returned(why) => (RecordPhase::Returned, self.returned(base).failed(why)),
             RecordEvent::Answered => (
                 RecordPhase::Serving,
-                Self { out_of_service: OutOfService::No, token: None, seen: now, ..base },
+                Self { out_of_service: OutOfService::No, token: None, last_seen: now, ..base },
             ),
-            RecordEvent::Discovered(credential) => {
+            RecordEvent::OtherTokenShown(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
             }
             RecordEvent::Lost(why) => (
                 RecordPhase::Lost,
                 Self { out_of_service: self.out_of_service.as_stored(), ..base }.failed(why),
             ),
-            RecordEvent::Silent => (RecordPhase::Absent, base),
+            RecordEvent::WentAbsent => (RecordPhase::Absent, base),
             RecordEvent::Expired => {
                 // No change of ours is the cause, so the loss must not count against a revision.
                 let failure = RecordFailure::other("no answer since its credentials expired");
-                (RecordPhase::Lost, Self { change: None, ..base }.failed(failure))
+                (RecordPhase::Lost, Self { provisioning: None, ..base }.failed(failure))
             }
-            RecordEvent::Retired => {
-                let change = self.change.clone().map(|change| self.meeting_request(change));
-                let record = Self {
-                    change,
-                    out_of_service: OutOfService::No,
-                    snapshot: None,
-                    request: None,
-                    rollback: None,
-                    ..base
-                };
-                (RecordPhase::Absent, record.failed(RecordFailure::retired()))
-            }
+            RecordEvent::Retired => (RecordPhase::Absent, self.retired(base)),
             RecordEvent::Requested(request) => {
-                // `times` counts the rollbacks in a row, so a request grants new retries.
+                // A request grants new retries after a rollback.
                 let rollback = self.rollback.clone().map(|rollback| Rollback { times: 0, ..rollback });
                 let version = version.max(now.0);
                 (self.phase(), Self { version, request: Some(request), rollback, ..self.clone() })
             }
-            RecordEvent::Cancelled => (self.phase(), Self { version, ..self.without_request() }),
+            RecordEvent::RequestCancelled => (self.phase(), Self { version, ..self.without_request() }),
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
             RecordEvent::Resealed(new) => {
                 (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
             }
-            RecordEvent::Verified => {
-                (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
+            RecordEvent::TokenVerified => {
+                (self.phase(), Self { version, token_verified_at: now.seconds(), ..self.clone() })
             }
-            RecordEvent::AuthorizationChecked(answer) => {
-                (self.phase(), Self { version, answer: Some(answer), ..self.after_check() })
+            RecordEvent::AuthorizationChecked(answer) => (
+                self.phase(),
+                Self { version, authorization_result: Some(answer), ..self.after_authorization_check() },
+            ),
+            RecordEvent::CheckTimedOut => {
+                (self.phase(), Self { version, ..self.after_authorization_check() })
             }
-            RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
-            RecordEvent::Withheld(diff) => {
-                let withheld =
-                    |reprovision| ServerChange { diff: Some(diff), is_withheld: true, ..reprovision };
-                (self.phase(), Self { version, change: self.change.clone().map(withheld), ..self.clone() })
+            RecordEvent::Withheld(diff) => (self.phase(), self.withheld(diff, version)),
+            RecordEvent::NetworkFound(placement) => {
+                (self.phase(), Self { version, placement, ..self.clone() })
             }
-            RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
             RecordEvent::Suspended(is_suspended) => (self.phase(), self.suspended(is_suspended, version)),
             RecordEvent::RollbackRuledOut => {
                 (self.phase(), Self { version, ..self.without_rollback_target() })
             }
-            RecordEvent::LossExplained(insight) => {
-                (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
+            RecordEvent::LossExplained(loss_cause) => {
+                let provisioning = self.provisioning_with_loss_cause(Some(loss_cause));
+                (self.phase(), Self { version, provisioning, ..self.clone() })
             }
         };
 
-        self.followed_by(Self { phase: Some(phase), once, failed_at, ..record })
+        self.complete_next_record(Self { phase: Some(phase), once, failed_at, ..record })
     }
 
     /// The value of `failed_at` after this event. All that counts against the failure limit is decided here.
-    ///
-    /// `earlier` leaves the value as it is, `failed` counts a failure if the latest change is a renewal, and `None`
-    /// clears the failure.
     fn failed_at_after(&self, event: &RecordEvent, now: UnixMillis) -> Option<UnixMillis> {
         let earlier = self.failed_at();
-        // `is_handed_over`: `--force` has let through a configuration that takes the server out of our reach, so its
-        // silence is no failure.
-        let renewal = self.change.as_ref().filter(|change| change.is_renewal && !self.is_handed_over());
+        let renewal = self
+            .provisioning
+            .as_ref()
+            .filter(|provisioning| provisioning.is_renewal && !self.is_forced_out_of_reach());
         // One renewal fails only once, so a failure that `resume` has cleared doesn't return.
         let failed = match renewal {
             Some(renewal) => earlier.filter(|at| *at >= renewal.started).or(Some(now)),
@@ -279,58 +247,61 @@ impl ServerRecord {
         match event {
             // We have sent the server to wait in provisioning mode, where it may also be switched off, or we knew that
             // it would be shut down.
-            RecordEvent::Returned(_) if self.is_meant_to_wait() => earlier,
+            RecordEvent::Returned(_) if self.is_meant_to_wait_in_provisioning_mode() => earlier,
             RecordEvent::Lost(_) if self.is_withheld() => earlier,
-            RecordEvent::Retired if self.is_foreseen() => earlier,
+            RecordEvent::Retired if self.is_expected_to_stay_out() => earlier,
             RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
             RecordEvent::AuthorizationChecked(answer) => match answer.says {
                 // Only the first authorization check after a renewal can fail that renewal.
-                AuthorizationAnswer::Refuses if self.awaits_check() => failed,
+                AuthorizationAnswer::Refuses if self.awaits_authorization_check() => failed,
                 AuthorizationAnswer::Allows => None,
                 // An inconclusive answer to that first check lets the renewal succeed, as its timeout does.
-                _ if self.awaits_check() => None,
+                _ if self.awaits_authorization_check() => None,
                 _ => earlier,
             },
             RecordEvent::Answered => {
-                let needs_check = self.change.as_ref().is_some_and(|change| change.needs_check);
+                let needs_authorization_check = self
+                    .provisioning
+                    .as_ref()
+                    .is_some_and(|provisioning| provisioning.needs_authorization_check);
                 // An answer normally clears the failure. It doesn't if the renewal still needs its authorization check,
                 // or if the server was only absent: a server that refuses requests is not repaired by being switched
                 // off and on.
                 let was_switched_off = self.phase() == RecordPhase::Absent && !self.is_retired();
-                earlier.filter(|_| needs_check || was_switched_off)
+                earlier.filter(|_| needs_authorization_check || was_switched_off)
             }
-            RecordEvent::CheckTimedOut | RecordEvent::Discovered(_) => None,
+            RecordEvent::CheckTimedOut | RecordEvent::OtherTokenShown(_) => None,
             _ => earlier,
         }
     }
 
     /// This record, no longer waiting for the first authorization check after its renewal.
-    fn after_check(&self) -> Self {
+    fn after_authorization_check(&self) -> Self {
         let mut record = self.clone();
-        if self.awaits_check()
-            && let Some(change) = &mut record.change
+        if self.awaits_authorization_check()
+            && let Some(provisioning) = &mut record.provisioning
         {
-            change.needs_check = false;
+            provisioning.needs_authorization_check = false;
         }
         record
     }
 
     /// Completes the next record with what follows from its phase.
-    fn followed_by(&self, mut next: Self) -> Option<Self> {
+    fn complete_next_record(&self, mut next: Self) -> Option<Self> {
         let has_done_steps = next.once.as_ref().is_some_and(|once| !once.done().is_empty());
         // A server that was never configured needs no record, unless a step with `once` was done for it.
-        if next.is_only_for_steps() && !has_done_steps {
+        if next.only_tracks_once_steps() && !has_done_steps {
             return None;
         }
 
         // The server took an authorization check for a real request. Keeping that answer suspends all checks until an
         // operator has seen it.
         if self.was_reprovisioned_by_check() {
-            next.answer = self.answer;
+            next.authorization_result = self.authorization_result;
         }
         // The outstanding steps that we know of replace those that we can't decrypt.
         if next.has_outstanding_steps() {
-            next.sealed_debt = None;
+            next.outstanding_step_sealed_at = None;
         }
 
         let is_in_service = matches!(next.phase(), RecordPhase::Serving | RecordPhase::Absent);
@@ -340,47 +311,74 @@ impl ServerRecord {
             && !next.is_in_attempt()
             && let Some(once) = &mut next.once
         {
-            // Wipes the steps' outputs, unless a step is still outstanding.
-            once.note_service();
+            once.wipe_outputs_unless_needed();
         }
         Some(next.with_derived_out_of_service())
     }
 
+    fn retired(&self, next: Self) -> Self {
+        let provisioning =
+            self.provisioning.clone().map(|provisioning| self.with_fulfilled_request(provisioning));
+        let record = Self {
+            provisioning,
+            out_of_service: OutOfService::No,
+            snapshot: None,
+            request: None,
+            rollback: None,
+            ..next
+        };
+        record.failed(RecordFailure::retired())
+    }
+
+    fn withheld(&self, diff: ReplyDiff, version: i64) -> Self {
+        let withheld =
+            |reprovision| ServerProvisioning { diff: Some(diff), is_withheld: true, ..reprovision };
+        Self { version, provisioning: self.provisioning.clone().map(withheld), ..self.clone() }
+    }
+
     /// The slot is given up, so that servers for other networks can use it.
     fn suspended(&self, is_suspended: bool, version: i64) -> Self {
-        let change = self.change.clone().map(|change| ServerChange { is_suspended, ..change });
-        Self { version, change, slot: None, ..self.clone() }
+        let provisioning =
+            self.provisioning.clone().map(|provisioning| ServerProvisioning { is_suspended, ..provisioning });
+        Self { version, provisioning, slot: None, ..self.clone() }
     }
 
-    /// The latest change, with this explanation for the case that the server does not come back.
-    fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
-        self.change.clone().map(|change| ServerChange { insight, ..change })
+    /// The latest provisioning, with this explanation for the case that the server does not come back.
+    fn provisioning_with_loss_cause(&self, loss_cause: Option<LossCause>) -> Option<ServerProvisioning> {
+        self.provisioning.clone().map(|provisioning| ServerProvisioning { loss_cause, ..provisioning })
     }
 
-    /// The record for [`RecordEvent::Reprovisioning`]. `next` is the base for a new phase.
-    fn reprovisioning(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
+    /// The record for [`RecordEvent::Reprovisioning`]. Here and in the other events, `next` is the result of
+    /// [`Self::in_next_phase`].
+    fn reprovisioning(&self, provisioning: ServerProvisioning, next: Self, now: UnixMillis) -> Self {
         // The result of the first provisioning is kept, because it still counts for the canary limit of its revision.
-        let admitted = match &self.change {
+        let first_provisioning = match &self.provisioning {
             Some(first) if !first.is_renewal && !self.phase().is_stuck_out_of_service() => {
-                Some(Box::new((first.clone(), self.since)))
+                Some(Box::new((first.clone(), self.phase_since)))
             }
-            _ => self.admitted.clone(),
+            _ => self.first_provisioning.clone(),
         };
 
         Self {
             version: next.version.max(now.0),
-            change: Some(change),
-            admitted,
+            provisioning: Some(provisioning),
+            first_provisioning,
             out_of_service: OutOfService::ReprovisionSent {
                 before: Some(Box::new(self.before_attempt().clone())),
             },
-            seen: now,
+            last_seen: now,
             ..next
         }
     }
 
-    /// The record for [`RecordEvent::Configuring`], unless that is a rollback. `next` is the base for a new phase.
-    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
+    /// The record for [`RecordEvent::Configuring`], unless that is a rollback.
+    fn configuring(
+        &self,
+        provisioning: ServerProvisioning,
+        planned: PlannedChange,
+        next: Self,
+        now: UnixMillis,
+    ) -> Self {
         let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
             planned;
         let before = self.before_attempt();
@@ -402,7 +400,7 @@ impl ServerRecord {
 
         Self {
             version: next.version.max(now.0),
-            change: Some(self.meeting_request(change)),
+            provisioning: Some(self.with_fulfilled_request(provisioning)),
             credential,
             token,
             serves_as,
@@ -410,10 +408,10 @@ impl ServerRecord {
             snapshot,
             request: None,
             refusal: None,
-            answer: None,
+            authorization_result: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
             rollback: None,
-            seen: now,
+            last_seen: now,
             out_of_service,
             ..next
         }
@@ -423,7 +421,7 @@ impl ServerRecord {
     /// stays open, because the rollback has not fulfilled it.
     fn rolling_back(
         &self,
-        change: ServerChange,
+        provisioning: ServerProvisioning,
         planned: PlannedChange,
         next: Self,
         now: UnixMillis,
@@ -447,7 +445,7 @@ impl ServerRecord {
 
         Self {
             version: next.version.max(now.0),
-            change: Some(change),
+            provisioning: Some(provisioning),
             credential,
             token,
             serves_as,
@@ -455,23 +453,24 @@ impl ServerRecord {
             snapshot,
             request: self.request.or(before.request),
             refusal: None,
-            answer: None,
+            authorization_result: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
             rollback,
-            seen: now,
+            last_seen: now,
             out_of_service,
             ..next
         }
     }
 
-    /// The record for [`RecordEvent::Returned`]. `next` is the base for a new phase.
+    /// The record for [`RecordEvent::Returned`].
     fn returned(&self, next: Self) -> Self {
-        let is_withheld = self.is_meant_to_wait();
-        let change = self.change.clone().map(|change| ServerChange { is_withheld, ..change });
-        Self { seen: next.since, change, ..next }
+        let is_withheld = self.is_meant_to_wait_in_provisioning_mode();
+        let provisioning =
+            self.provisioning.clone().map(|provisioning| ServerProvisioning { is_withheld, ..provisioning });
+        Self { last_seen: next.phase_since, provisioning, ..next }
     }
 
-    /// The record for `RecordEvent::Updating`. `next` is the base for a new phase.
+    /// The record for `RecordEvent::Updating`.
     ///
     /// `Configuring` has already recorded the planned credentials and snapshot. A server that upgrades Choria is not
     /// sent these, so those from before this attempt are restored.
@@ -483,11 +482,14 @@ impl ServerRecord {
             request,
             rollback,
             placement,
-            change: reprovision,
+            provisioning: reprovision,
             ..
         } = self.out_of_service.before().cloned().unwrap_or_default();
         let rollback_identity = reprovision.and_then(|reprovision| reprovision.rollback_identity);
-        let change = self.change.clone().map(|change| ServerChange { rollback_identity, ..change });
+        let provisioning = self
+            .provisioning
+            .clone()
+            .map(|provisioning| ServerProvisioning { rollback_identity, ..provisioning });
 
         Self {
             credential,
@@ -496,7 +498,7 @@ impl ServerRecord {
             snapshot,
             request,
             rollback,
-            change,
+            provisioning,
             slot: self.slot,
             token: None,
             ..next
@@ -509,9 +511,9 @@ impl ServerRecord {
         let request = self.request.filter(|request| credential.issued <= request.at.seconds());
         Self {
             version,
-            since: now,
-            seen: now,
-            verified: now.seconds(),
+            phase_since: now,
+            last_seen: now,
+            token_verified_at: now.seconds(),
             credential,
             request,
             placement: Placement { undeclared_brokers: None, ..self.placement.clone() },
@@ -519,19 +521,25 @@ impl ServerRecord {
         }
     }
 
-    /// Notes in `change` which operator's request it fulfills: the open one, or else that of the previous change.
-    fn meeting_request(&self, change: ServerChange) -> ServerChange {
-        let earlier = self.change.as_ref().and_then(|change| change.request);
-        let was_forced = self.change.as_ref().is_some_and(|change| change.is_forced);
-        let is_forced = self.request.map_or(was_forced, |request| request.forces(change.started.seconds()));
-        ServerChange { request: self.request.map(|request| request.at).or(earlier), is_forced, ..change }
+    /// Notes in `provisioning` which operator's request it fulfills: the open one, or else that of the previous
+    /// provisioning.
+    fn with_fulfilled_request(&self, provisioning: ServerProvisioning) -> ServerProvisioning {
+        let earlier = self.provisioning.as_ref().and_then(|provisioning| provisioning.request);
+        let was_forced = self.provisioning.as_ref().is_some_and(|provisioning| provisioning.is_forced);
+        let is_forced =
+            self.request.map_or(was_forced, |request| request.forces(provisioning.started.seconds()));
+        ServerProvisioning {
+            request: self.request.map(|request| request.at).or(earlier),
+            is_forced,
+            ..provisioning
+        }
     }
 
     fn failed(self, failure: RecordFailure) -> Self {
         Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
     }
 
-    /// This record without the operator's request. The earlier record inside it loses the request too, or `Unchanged`
+    /// This record without the operator's request. The earlier record inside it loses the request too, or `HadNoEffect`
     /// would bring it back.
     fn without_request(&self) -> Self {
         let mut record = Self { request: None, ..self.clone() };
@@ -543,19 +551,22 @@ impl ServerRecord {
 
     /// This record, and the earlier one inside it, without the previous configuration as a rollback target.
     fn without_rollback_target(&self) -> Self {
-        let closed = |before: &Self| Box::new(before.without_rollback_target());
+        let without_target = |before: &Self| Box::new(before.without_rollback_target());
         let out_of_service = match &self.out_of_service {
             OutOfService::ReprovisionSent { before } => {
-                OutOfService::ReprovisionSent { before: before.as_deref().map(closed) }
+                OutOfService::ReprovisionSent { before: before.as_deref().map(without_target) }
             }
             OutOfService::InAttempt { before, .. } => {
-                OutOfService::InAttempt { before: closed(before), stores_before: false }
+                OutOfService::InAttempt { before: without_target(before), stores_before: false }
             }
             OutOfService::Reconfigured { .. } => OutOfService::Reconfigured { reprovision: None },
             other => other.clone(),
         };
 
-        let change = self.change.clone().map(|change| ServerChange { rollback_identity: None, ..change });
-        Self { out_of_service, change, ..self.clone() }
+        let provisioning = self
+            .provisioning
+            .clone()
+            .map(|provisioning| ServerProvisioning { rollback_identity: None, ..provisioning });
+        Self { out_of_service, provisioning, ..self.clone() }
     }
 }

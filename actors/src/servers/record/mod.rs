@@ -1,25 +1,9 @@
 //! The *record* of a server: everything that is stored about it from its first `configure` request on. All loops of
 //! the tracker read records, and `events.rs` has the state machine that changes them. There is no I/O here.
 //!
-//! A *change* is one provisioning or renewal of a server. A new server goes from the phase `Configuring` through
-//! `Restarting` to `Serving`. A renewal begins with a reprovision request (`Expected`), and continues in the same
-//! way. The other phases describe servers that have left this path; ARCHITECTURE.md has the diagram.
-//!
-//! Of two records of a server, the one with the higher `version` wins. A change begins with the current time as its
-//! version, and each later event adds one, so an instance that was frozen can't overwrite a newer change.
-//!
-//! A server is *unmonitored* if its configuration sends it to a broker network that this instance is set not to
-//! watch. A step with `once` is a provider step that belongs only to a server's first provisioning.
-//!
-//! While we have a server out of service, the field `out_of_service` says how far the change has come:
-//!
-//! - `ReprovisionSent`: the server was sent a reprovision request, and has not been configured since.
-//! - `InAttempt`: an attempt of this process is configuring the server.
-//! - `Reconfigured`: a reprovisioned server may have been configured, and is not in service yet.
-//! - `Updating`: the server was told to upgrade Choria, outside of a renewal.
-//!
-//! The first two can contain the preceding record (`before`), which is restored if the step has no effect.
-//! `Reconfigured` can contain the record as of the reprovision request, whose snapshot a rollback needs.
+//! A new server goes from the phase `Configuring` through `Restarting` to `Serving`. A renewal begins with a
+//! reprovision request (`Expected`), and continues in the same way. The other phases describe servers that have left
+//! this path; ARCHITECTURE.md has the diagram.
 
 mod events;
 
@@ -71,7 +55,7 @@ pub(crate) enum RecordPhase {
 }
 
 impl RecordPhase {
-    /// Whether a change has begun and its result is open.
+    /// Whether a provisioning has begun and its result is open.
     pub(crate) const fn is_under_way(self) -> bool {
         matches!(self, Self::Expected | Self::Configuring | Self::Restarting)
     }
@@ -103,37 +87,37 @@ pub(crate) struct CanarySlot {
     pub resumes: u64,
 }
 
-/// The latest provisioning or renewal of a server, from its first attempt or its reprovision request until it is in
-/// service.
+/// One provisioning of a new server, or one renewal: from the first attempt or the reprovision request until the server
+/// is in service. It may span several attempts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ServerChange {
+pub(crate) struct ServerProvisioning {
     pub started: UnixMillis,
-    /// Identifies the rules or the helper, and our own settings, with which the change was made.
+    /// Identifies the rules or the helper, and our own settings, with which the server was provisioned.
     pub revision: String,
-    /// The instance that made the change.
+    /// The instance that started the provisioning.
     pub by: String,
     /// The result counts for the limits of renewal, and not for the canary limit of new servers.
     pub is_renewal: bool,
-    /// The change tests whether an automatic pause may end.
+    /// The provisioning tests whether an automatic pause may end.
     pub is_probe: bool,
-    /// The revision had already worked for enough servers to get probes during a pause when the change began. This is
-    /// stored so that the canary limit can be rebuilt from the records.
+    /// The revision had already worked for enough servers to get probes during a pause when the provisioning began.
+    /// This is stored so that the canary limit can be rebuilt from the records.
     pub is_proven: bool,
-    /// The server is not expected to come back into service, so slow start ignores the change. The server is to be
-    /// shut down, to wait in provisioning mode, or to leave our reach.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_foreseen: bool,
-    /// The operator's request that this change fulfills, identified by its `ReprovisionRequest::at`.
+    /// The server is not expected to come back into service, so slow start ignores the provisioning. The server is to
+    /// be shut down, to wait in provisioning mode, or to leave our reach.
+    #[serde(rename = "is_foreseen", skip_serializing_if = "std::ops::Not::not")]
+    pub is_expected_to_stay_out: bool,
+    /// The operator's request that this provisioning fulfills, identified by its `ReprovisionRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<UnixMillis>,
-    /// That request was made with `--force`, which was still valid when the change started.
+    /// That request was made with `--force`, which was still valid when the provisioning started.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forced: bool,
     /// Set if the server was locked out, and has entered provisioning mode without a reprovision request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
-    /// Set if the server may be rolled back: its name when the change began. The snapshot with the previous
+    /// Set if the server may be rolled back: its name when the provisioning began. The snapshot with the previous
     /// configuration can only be decrypted with that name, and the record may move to another name meanwhile.
     #[serde(rename = "way_back", skip_serializing_if = "Option::is_none")]
     pub rollback_identity: Option<Identity>,
@@ -149,12 +133,12 @@ pub(crate) struct ServerChange {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
     /// The renewal only succeeds when the server accepts an authorization check, or when that times out.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub needs_check: bool,
+    #[serde(rename = "needs_check", skip_serializing_if = "std::ops::Not::not")]
+    pub needs_authorization_check: bool,
     /// What is known about the cause, if the server did not come back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub insight: Option<LossInsight>,
-    /// The server's network is unreachable, so the change counts against no limit until it can have a result.
+    #[serde(rename = "insight", skip_serializing_if = "Option::is_none")]
+    pub loss_cause: Option<LossCause>,
+    /// The server's network is unreachable, so the provisioning counts against no limit until it can have a result.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_suspended: bool,
 }
@@ -162,9 +146,10 @@ pub(crate) struct ServerChange {
 /// What is known about why a server did not come back. It decides how the failure counts for the canary rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum LossInsight {
+pub(crate) enum LossCause {
     /// Other servers are in service with the same configuration, so the machine itself may be the cause.
-    ReplyWorks,
+    #[serde(rename = "reply_works")]
+    ConfigurationWorksElsewhere,
     /// The server did not answer `configure`, or a later step has failed. So it was never told to restart with its
     /// new configuration.
     NotRestarted,
@@ -220,9 +205,9 @@ pub(crate) struct PlannedChange {
     /// them, and they are stored again if the attempt changes nothing.
     pub earlier_facts: Option<SealedFacts>,
     pub rescue: Option<ServerRescue>,
-    /// See [`ServerChange::brokers`].
+    /// See [`ServerProvisioning::brokers`].
     pub brokers: Option<u64>,
-    /// See [`ServerChange::diff`].
+    /// See [`ServerProvisioning::diff`].
     pub diff: Option<ReplyDiff>,
     /// Set if this is a rollback to the server's previous configuration.
     pub rollback: Option<Rollback>,
@@ -243,20 +228,22 @@ impl PlannedChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ServerRecord {
-    /// Of two records of a server, the one with the higher version counts. A change begins with the Unix time
-    /// in milliseconds, and each later event adds one, so an instance that was frozen can't overwrite a newer
-    /// change. 0: not stored.
+    /// Of two records of a server, the one with the higher version counts. A provisioning begins with the Unix time in
+    /// milliseconds, and each later event adds one, so an instance that was frozen can't overwrite a newer
+    /// provisioning. 0: not stored.
     pub version: i64,
-    /// Missing in the records of earlier releases; see [`Self::upgraded`].
+    /// Missing in the records of earlier releases; see [`Self::migrated`].
     pub phase: Option<RecordPhase>,
-    /// Start of the phase.
-    pub since: UnixMillis,
+    /// When the present phase began.
+    #[serde(rename = "since")]
+    pub phase_since: UnixMillis,
     /// When the server last answered. An answer alone doesn't cause a write.
-    pub seen: UnixMillis,
+    #[serde(rename = "seen")]
+    pub last_seen: UnixMillis,
     /// When the running server presented its token, if the record was created from that token or was in doubt, for
     /// example after a restore from a backup.
-    #[serde(skip_serializing_if = "UnixSeconds::is_unset")]
-    pub verified: UnixSeconds,
+    #[serde(rename = "verified", skip_serializing_if = "UnixSeconds::is_unset")]
+    pub token_verified_at: UnixSeconds,
     #[serde(flatten)]
     pub credential: ServerCredential,
     /// Why we have taken the server out of service, and the record from before that.
@@ -272,13 +259,13 @@ pub(crate) struct ServerRecord {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
     pub slot: Option<CanarySlot>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub change: Option<ServerChange>,
+    #[serde(rename = "change", skip_serializing_if = "Option::is_none")]
+    pub provisioning: Option<ServerProvisioning>,
     /// After a renewal: the server's first provisioning, and when that was confirmed. It still counts for the canary
     /// limit of its revision.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub admitted: Option<Box<(ServerChange, UnixMillis)>>,
-    /// Digest of the token that the server's replies must carry to confirm the change.
+    #[serde(rename = "admitted", skip_serializing_if = "Option::is_none")]
+    pub first_provisioning: Option<Box<(ServerProvisioning, UnixMillis)>>,
+    /// Digest of the token that the server's replies must carry to confirm the provisioning.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     /// The name under which the server runs, if the helper has renamed it.
@@ -300,8 +287,8 @@ pub(crate) struct ServerRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<ReprovisionRequest>,
     /// The server's latest answer to an authorization check since it was configured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub answer: Option<AuthorizationResult>,
+    #[serde(rename = "answer", skip_serializing_if = "Option::is_none")]
+    pub authorization_result: Option<AuthorizationResult>,
     /// The server's refusal of its last reprovision request. Unlike `failure`, it stays when the phase changes, until
     /// the server is configured again.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -321,8 +308,8 @@ pub(crate) struct ServerRecord {
     ///
     /// An instance that can't decrypt `sealed` reports the step and keeps the data. Anybody could have written this
     /// field, so it never starts a step.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sealed_debt: Option<UnixSeconds>,
+    #[serde(rename = "sealed_debt", skip_serializing_if = "Option::is_none")]
+    pub outstanding_step_sealed_at: Option<UnixSeconds>,
 }
 
 impl ServerRecord {
@@ -330,8 +317,8 @@ impl ServerRecord {
         self.phase.unwrap_or_default()
     }
 
-    /// Whether nothing is known of the server except that it is running. See [`Self::sighted`].
-    pub(crate) const fn is_only_sighted(&self) -> bool {
+    /// Whether nothing is known of the server except that it is running. See [`Self::seen_running`].
+    pub(crate) const fn is_only_seen_running(&self) -> bool {
         self.version == 0
     }
 
@@ -365,12 +352,12 @@ impl ServerRecord {
     }
 
     /// Whether the server has been sent to an unmonitored network, so that we will hear no more of it.
-    pub(crate) fn is_out_of_sight(&self) -> bool {
+    pub(crate) fn was_sent_to_unmonitored_network(&self) -> bool {
         self.is_unmonitored() && self.phase() == RecordPhase::Unverified
     }
 
     /// Moves a configured server in an unmonitored network to `Unverified`. Nothing is known about such a server, so
-    /// its change can neither succeed nor fail.
+    /// its provisioning can neither succeed nor fail.
     pub(crate) fn unverified_if_unmonitored(self) -> Self {
         let is_configured = !matches!(self.phase(), RecordPhase::Expected | RecordPhase::Configuring)
             && !self.is_reprovisioning()
@@ -392,19 +379,20 @@ impl ServerRecord {
         }
     }
 
-    /// See [`ServerChange::is_suspended`].
+    /// See [`ServerProvisioning::is_suspended`].
     pub(crate) fn is_suspended(&self) -> bool {
-        self.phase().is_under_way() && self.change.as_ref().is_some_and(|change| change.is_suspended)
+        self.phase().is_under_way()
+            && self.provisioning.as_ref().is_some_and(|provisioning| provisioning.is_suspended)
     }
 
-    /// See [`ServerChange::brokers`].
+    /// See [`ServerProvisioning::brokers`].
     pub(crate) fn brokers(&self) -> Option<u64> {
-        self.change.as_ref()?.brokers
+        self.provisioning.as_ref()?.brokers
     }
 
-    /// See [`ServerChange::is_foreseen`].
-    pub(crate) fn is_foreseen(&self) -> bool {
-        self.change.as_ref().is_some_and(|change| change.is_foreseen)
+    /// See [`ServerProvisioning::is_expected_to_stay_out`].
+    pub(crate) fn is_expected_to_stay_out(&self) -> bool {
+        self.provisioning.as_ref().is_some_and(|provisioning| provisioning.is_expected_to_stay_out)
     }
 
     /// Whether the server was rolled back, and has not been sent a reprovision request since.
@@ -432,17 +420,17 @@ impl ServerRecord {
         matches!(self.out_of_service, OutOfService::ReprovisionSent { .. })
     }
 
-    /// The rollback target; see [`ServerChange::rollback_identity`].
+    /// The rollback target; see [`ServerProvisioning::rollback_identity`].
     pub(crate) fn rollback_identity(&self) -> Option<&Identity> {
-        self.change.as_ref()?.rollback_identity.as_ref()
+        self.provisioning.as_ref()?.rollback_identity.as_ref()
     }
 
     /// Builds the field `out_of_service` for the record that replaces this one when an attempt begins to configure the
     /// server.
     ///
-    /// The result contains this record, with its separately stored `facts`, so that it can be restored. `snapshot` is
-    /// the attempt's new snapshot. This record is also written to storage, so that another process can roll the
-    /// server back, if it has a rollback target and both snapshots fit into one record.
+    /// The result contains this record, with its separately stored `facts`, so that it can be restored. This record is
+    /// also written to storage, so that another process can roll the server back, if it has a rollback target and both
+    /// snapshots fit into one record.
     fn in_attempt(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> OutOfService {
         let has_rollback_target = self.is_reprovisioning() && self.rollback_identity().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
@@ -452,28 +440,34 @@ impl ServerRecord {
         OutOfService::InAttempt { before, stores_before: has_rollback_target && has_room }
     }
 
-    /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
+    /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its configuration.
     pub(crate) fn is_withheld(&self) -> bool {
-        self.is_reprovisioning() && self.change.as_ref().is_some_and(|change| change.is_withheld)
+        self.is_reprovisioning()
+            && self.provisioning.as_ref().is_some_and(|provisioning| provisioning.is_withheld)
     }
 
     /// Whether waiting in provisioning mode is the intended result of the server's emergency renewal. The only other
-    /// foreseen result of a reprovision request is a shutdown that an operator has asked for.
-    fn is_meant_to_wait(&self) -> bool {
+    /// intended result of a reprovision request is a shutdown that an operator has asked for.
+    fn is_meant_to_wait_in_provisioning_mode(&self) -> bool {
         let expects_shutdown = self.request.is_some_and(|request| request.expects_shutdown);
-        self.is_withheld() || (self.is_reprovisioning() && self.is_foreseen() && !expects_shutdown)
+        self.is_withheld()
+            || (self.is_reprovisioning() && self.is_expected_to_stay_out() && !expects_shutdown)
     }
 
     /// Whether `--force` has let through a configuration that takes the server out of our reach. Its silence is then
     /// no failure of renewal.
-    pub(crate) fn is_handed_over(&self) -> bool {
+    pub(crate) fn is_forced_out_of_reach(&self) -> bool {
         !self.is_reprovisioning()
-            && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
+            && self
+                .provisioning
+                .as_ref()
+                .is_some_and(|provisioning| provisioning.is_forced && provisioning.is_expected_to_stay_out)
     }
 
     /// Whether the server is confirmed after its renewal, and its first authorization check has no result yet.
-    pub(crate) fn awaits_check(&self) -> bool {
-        self.phase() == RecordPhase::Serving && self.change.as_ref().is_some_and(|change| change.needs_check)
+    pub(crate) fn awaits_authorization_check(&self) -> bool {
+        self.phase() == RecordPhase::Serving
+            && self.provisioning.as_ref().is_some_and(|provisioning| provisioning.needs_authorization_check)
     }
 
     /// When the server failed its renewal. `None` if it has worked since.
@@ -486,19 +480,19 @@ impl ServerRecord {
             && self.counts_as_renewal()
             && self.corrected_at().is_none()
             && !self.is_withheld()
-            && !self.is_handed_over();
-        self.failed_at.or(is_lost.then_some(self.since))
+            && !self.is_forced_out_of_reach();
+        self.failed_at.or(is_lost.then_some(self.phase_since))
     }
 
-    /// What is known about why the server did not come back from its latest change.
-    pub(crate) fn insight(&self) -> Option<LossInsight> {
-        self.change.as_ref()?.insight
+    /// What is known about why the server did not come back from its latest provisioning.
+    pub(crate) fn loss_cause(&self) -> Option<LossCause> {
+        self.provisioning.as_ref()?.loss_cause
     }
 
-    /// See [`LossInsight::Corrected`].
+    /// See [`LossCause::Corrected`].
     pub(crate) fn corrected_at(&self) -> Option<UnixMillis> {
-        match self.insight()? {
-            LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
+        match self.loss_cause()? {
+            LossCause::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
             _ => None,
         }
     }
@@ -508,7 +502,8 @@ impl ServerRecord {
     /// A server that was restarted with another revision has used its slot up, so it must pass the canary limit
     /// again. That slot stays taken until the restart times out.
     pub(crate) fn slot_for(&self, revision: &str) -> Option<CanarySlot> {
-        let has_other_revision = self.change.as_ref().is_some_and(|change| change.revision != revision);
+        let has_other_revision =
+            self.provisioning.as_ref().is_some_and(|provisioning| provisioning.revision != revision);
         let is_used_up = self.phase() == RecordPhase::Restarting && has_other_revision;
 
         if is_used_up { None } else { self.slot }
@@ -529,10 +524,11 @@ impl ServerRecord {
     }
 
     fn counts_as_renewal(&self) -> bool {
-        self.change.as_ref().is_some_and(|change| change.is_renewal)
+        self.provisioning.as_ref().is_some_and(|provisioning| provisioning.is_renewal)
     }
 
-    /// Derives the variants of `out_of_service` that have no stored field of their own from the phase and the change.
+    /// Derives the variants of `out_of_service` that have no stored field of their own from the phase and the
+    /// provisioning.
     ///
     /// `ReprovisionSent` is stored, so an unfinished renewal without it must have configured the server. Any other
     /// server that is expected in provisioning mode, or has not appeared there in time (`NoReturn`), must have been
@@ -556,44 +552,44 @@ impl ServerRecord {
     /// Whether a machine has ever been in service under this record's name.
     pub(crate) fn has_served(&self) -> bool {
         let is_in_service = matches!(self.phase, Some(RecordPhase::Serving | RecordPhase::Absent));
-        // An unverified server is assumed to be in service if we have configured it. Without a change, it was only
-        // told to upgrade Choria.
-        let is_assumed = self.phase == Some(RecordPhase::Unverified) && self.change.is_some();
+        // An unverified server is assumed to be in service if we have configured it. Without a provisioning, it was
+        // only told to upgrade Choria.
+        let is_assumed = self.phase == Some(RecordPhase::Unverified) && self.provisioning.is_some();
         is_in_service || is_assumed || self.served_before || self.is_in_renewal()
     }
 
     /// Whether this record, which replaces `old`, shows that the server has come into service.
     ///
-    /// A canceled change doesn't count. It restores an earlier record, which has another `change` than `old` and no
-    /// later `since`.
+    /// A canceled provisioning doesn't count. It restores an earlier record, which has another `provisioning` than
+    /// `old` and no later `phase_since`.
     pub(crate) fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
             && self.phase() == RecordPhase::Serving
-            && (self.change == old.change || self.since > old.since)
+            && (self.provisioning == old.provisioning || self.phase_since > old.phase_since)
     }
 
     /// Whether the record only exists to remember steps with `once`: the server's only attempt ended before
     /// `configure`, and could not undo them.
-    pub(crate) fn is_only_for_steps(&self) -> bool {
+    pub(crate) fn only_tracks_once_steps(&self) -> bool {
         let was_never_configured =
-            self.seen == UnixMillis::default() && self.credential == ServerCredential::default();
+            self.last_seen == UnixMillis::default() && self.credential == ServerCredential::default();
         self.phase() == RecordPhase::Unverified && self.once.is_some() && was_never_configured
     }
 
-    /// Takes in a record that another instance wrote just before this process began its change. If the change has no
-    /// effect, that record is restored.
+    /// Takes in a record that another instance wrote just before this process began its provisioning. If the
+    /// provisioning has no effect, that record is restored.
     ///
-    /// For example, we begin a change from version 10, while another instance writes version 11. Our record wins
+    /// For example, we begin a provisioning from version 10, while another instance writes version 11. Our record wins
     /// because its version is the current time, but `other` (11) must replace version 10 as the record to restore.
-    pub(crate) fn note_predecessor(&mut self, other: Self) {
+    pub(crate) fn update_record_to_restore(&mut self, other: Self) {
         if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
             && own.version < theirs.version
         {
             own.clone_from(theirs);
         }
 
-        // `other` only replaces the record to restore if it is newer than that record, and older than our change.
+        // `other` only replaces the record to restore if it is newer than that record, and older than our provisioning.
         let is_between = self
             .out_of_service
             .before()
@@ -614,15 +610,15 @@ impl ServerRecord {
     }
 
     /// The record of a running server of which nothing else is known. Such a record is not stored.
-    pub(crate) fn sighted(now: UnixMillis) -> Self {
-        Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
+    pub(crate) fn seen_running(now: UnixMillis) -> Self {
+        Self { phase: Some(RecordPhase::Serving), phase_since: now, last_seen: now, ..Self::default() }
     }
 
     /// Completes a record that an earlier release has written.
     ///
-    /// Such records keep their slot after they are confirmed, so the slot only counts if the change began after
+    /// Such records keep their slot after they are confirmed, so the slot only counts if the provisioning began after
     /// `recent`. `unchanged` is the phase of a server that is neither being reprovisioned nor `lost`.
-    pub(crate) fn upgraded(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
+    pub(crate) fn migrated(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
         if self.failure_kind.is_none() {
             self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
         }
@@ -632,10 +628,10 @@ impl ServerRecord {
         }
 
         // Such a record has no times, but its version began as one.
-        self.since = UnixMillis(self.version);
-        self.seen = self.since;
+        self.phase_since = UnixMillis(self.version);
+        self.last_seen = self.phase_since;
 
-        let holds_slot = self.slot.is_some() && self.since > recent;
+        let holds_slot = self.slot.is_some() && self.phase_since > recent;
         let phase = if self.lost {
             RecordPhase::Lost
         } else if self.is_reprovisioning() {

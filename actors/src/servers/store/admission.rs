@@ -4,8 +4,6 @@
 //! the machine or gives the name to another key. Without that section, only the names of confirmed servers are
 //! (`protection.rs`). Any machine can claim a name, so one that is not admitted never changes the record of a server
 //! in service.
-//!
-//! A *clone* is one of several machines that answer to the same name.
 
 use std::collections::BTreeSet;
 
@@ -35,13 +33,12 @@ impl ServerStore {
         self.settings.admissions.as_deref()
     }
 
-    /// Whether we have reprovisioned this server, and it is either still unconfigured (`expects`) or did not come
-    /// back. An attempt passes this to admission, which then expects a machine in provisioning mode under the name.
+    /// Whether we have reprovisioned this server, and it is either still unconfigured or did not come back. An attempt
+    /// passes this to admission, which then expects a machine in provisioning mode under the name.
     pub(crate) fn is_out_after_reprovision(&self, host: &Identity) -> bool {
-        // The server was configured after its reprovision request, but has not come up.
         let has_failed =
             |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();
-        self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
+        self.expects_in_provisioning_mode(host) || self.lock().records.get(host).is_some_and(has_failed)
     }
 
     /// Whether the configuration has the section `admission`.
@@ -60,7 +57,7 @@ impl ServerStore {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
     }
 
-    /// Replaces the set of names to which several machines answer (`cloned`).
+    /// Replaces the set of names to which several machines answer.
     ///
     /// Such a name is also *ambiguous* if it is not bound, because no host key then says which machine owns it.
     /// Renewal skips ambiguous names, so a name that is no longer ambiguous is scheduled again.
@@ -72,8 +69,7 @@ impl ServerStore {
         let resolved: Vec<_> = earlier.difference(&state.fleet_scan.ambiguous).cloned().collect();
         for name in resolved {
             let host = state.records.recorded_name(&name).clone();
-            // Makes the renewal loop reconsider the server that it has skipped.
-            state.plan_again(&host);
+            state.reschedule_renewal(&host);
         }
     }
 
@@ -84,7 +80,7 @@ impl ServerStore {
         mut names: BTreeSet<Identity>,
         coverage: &ScanCoverage,
     ) {
-        names.extend(state.uncovered(&state.fleet_scan.cloned, coverage));
+        names.extend(state.names_outside_coverage(&state.fleet_scan.cloned, coverage));
         self.note_clones(state, names);
     }
 
@@ -107,13 +103,12 @@ impl ServerStore {
 
     /// The names under which a removed or replaced machine was last seen running. Leaves out a name that an operator
     /// has given back to its machine since.
-    pub(crate) fn ousted_names(&self) -> Vec<Identity> {
-        let seen = self.lock().fleet_scan.ousted.clone();
+    pub(crate) fn names_with_running_former_owner(&self) -> Vec<Identity> {
+        let seen = self.lock().fleet_scan.running_former_owners.clone();
         seen.into_iter().filter(|name| self.is_vacant(name) || self.addressee(name).is_some()).collect()
     }
 
-    /// Forgets a server, as the command `forget` does. The three steps tell the roster to drop it, remove its record,
-    /// and delete its history from the journal.
+    /// Forgets a server as the command `forget` does: in the roster, the records and the journal's history.
     pub(crate) fn erase(&self, host: &Identity) {
         self.lock_mut().note_forgotten(host);
         self.forget(host);
@@ -128,9 +123,8 @@ impl ServerStore {
         host: &Identity,
         machine: &PendingMachine,
     ) {
-        // `doubted` has the names that answered in provisioning mode after their restart, until the machine attests
-        // its key. A machine that was refused doesn't show that the real server is still in provisioning mode.
-        state.fleet_scan.doubted.remove(host);
+        // A machine that was refused doesn't show that the real server is still in provisioning mode.
+        state.fleet_scan.awaiting_attestation.remove(host);
 
         let is_barred = match (self.admissions(), &machine.key) {
             (Some(admissions), Some(key)) => admissions.is_barred(key),
@@ -138,7 +132,7 @@ impl ServerStore {
         };
         // This may not be the machine that we reprovisioned: its key was removed, or a second machine is known to be
         // in provisioning mode under this name.
-        if is_barred || state.fleet_scan.contested.contains(host) {
+        if is_barred || state.fleet_scan.tolerated_duplicates.contains(host) {
             return;
         }
 
@@ -154,10 +148,9 @@ impl ServerStore {
     /// Why the server must not be reprovisioned, if a removed machine could return in its place.
     ///
     /// That is possible if the name is not bound, and a machine that was removed from it still answers, or was revoked
-    /// and may still have valid credentials. `running` is the name under which the server answers.
+    /// and may still have valid credentials.
     pub(crate) fn removal_obstacle(&self, running: &Identity) -> Option<String> {
-        // `ousted` has the names under which a removed or replaced machine was found still running.
-        let both_answer = self.lock().fleet_scan.ousted.contains(running);
+        let both_answer = self.lock().fleet_scan.running_former_owners.contains(running);
         if !self.admissions()?.reprovision_may_admit_removed(running, both_answer) {
             return None;
         }

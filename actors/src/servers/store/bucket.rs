@@ -1,7 +1,7 @@
 //! Replicates the servers' records between the instances of a cluster, through a JetStream key-value bucket.
 //! `ServerStore::run` runs the loops, and [`SharedStore`] wraps the requests to the broker.
 //!
-//! The bucket holds the records, with their secrets encrypted, and the operators' *orders* to pause or resume.
+//! The bucket holds the records, with their secrets encrypted, and the operators' orders to pause or resume.
 //! [`SharedStore`] also gives the canary rollout access to its governor, the semaphore that keeps two instances from
 //! taking the last slot.
 //!
@@ -13,11 +13,10 @@
 //! number* of each write is used for compare-and-swap. An empty value stands for a removed record, and is purged
 //! later if our broker permissions allow that.
 //!
-//! A watch can be served by a broker that is behind, for example after it has lost its disk. So an instance reads
-//! from the stream's leader before it writes a record back, and before a value with an old sequence number adds or
-//! removes a record. Until then, the record is *doubted*. An instance that has just started knows no sequence numbers
-//! yet. If it reads from such a broker, it can list a forgotten server again, and the operator has to repeat
-//! `forget`.
+//! A watch can be served by a broker that is behind, for example after it has lost its disk. So an instance reads from
+//! the stream's leader before it writes a record back, and before a value with an old sequence number adds or removes a
+//! record. An instance that has just started knows no sequence numbers yet. If it reads from such a broker, it can list
+//! a forgotten server again, and the operator has to repeat `forget`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -28,7 +27,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ServerStore;
-use super::once::{keep_later_steps, steps_version};
+use super::once::{carry_over_newer_steps, steps_version};
 use crate::broker::{BucketSpec, GovernorError, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::cluster::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
 use crate::cluster::stored::{decode, encode, why_unreadable};
@@ -120,7 +119,7 @@ impl SharedStore {
     ) -> Result<u64, BucketError> {
         let bucket = self.mirrored();
         let checked = |stored: &[u8]| match why_unreadable::<T>(stored) {
-            Some(error) => Err(bucket.failed(&format_args!("key {key}: {error}"))),
+            Some(error) => Err(bucket.to_error(&format_args!("key {key}: {error}"))),
             None => Ok(change(stored)),
         };
         bucket.update(key, expected, checked).await
@@ -128,7 +127,6 @@ impl SharedStore {
 }
 
 impl BucketCopy for ServerStore {
-    /// Runs before the watch delivers all values again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {
         self.snapshots().note_watch_restarted();
         let bucket = &mut self.lock_mut().bucket;
@@ -136,15 +134,14 @@ impl BucketCopy for ServerStore {
         // Forget what the bucket had, but keep the highest sequence number, by which `delivered` recognizes old
         // values. `stored` also has our own writes, which the last watch may have ended before delivering.
         for (_, stamp) in bucket.stored.drain() {
-            bucket.highest_seen = bucket.highest_seen.max(stamp.sequence);
+            bucket.highest_sequence = bucket.highest_sequence.max(stamp.sequence);
         }
     }
 
-    /// Runs for each value that the watch delivers.
     fn delivered(&self, key: &str, sequence: u64, value: &[u8]) {
         let state = &mut *self.lock_mut();
-        let is_replayed = sequence <= state.bucket.highest_seen;
-        state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
+        let is_replayed = sequence <= state.bucket.highest_sequence;
+        state.bucket.highest_sequence = state.bucket.highest_sequence.max(sequence);
 
         if let Some(name) = key.strip_prefix(FACTS) {
             return self.snapshots().facts_delivered(state, name, sequence, value);
@@ -155,25 +152,24 @@ impl BucketCopy for ServerStore {
             return;
         }
 
-        // A broker that has lost its disk serves watches while it replays the bucket's history. It can
-        // deliver the record of a forgotten server, and skip the removal because that was purged. A removed record
-        // has no version to compare, so an old value that would add or remove a record is doubted.
-        if is_replayed && let Some(host) = state.added_or_removed(key, value) {
+        // A broker that has lost its disk serves watches while it replays the bucket's history. It can deliver the
+        // record of a forgotten server, and skip the removal because that was purged. A removed record has no version
+        // to compare, so an old value that would add or remove a record is read again.
+        if is_replayed && let Some(host) = state.host_added_or_removed_by(key, value) {
             state.mark_for_reread(host, sequence);
             return;
         }
 
-        self.changed_elsewhere(state, key, sequence, value);
+        self.apply_bucket_value(state, key, sequence, value);
     }
 
-    /// Runs when the watch has delivered all values, to find the records that the bucket has lost.
-    fn compare(&self, keys: &HashSet<String>) {
+    fn queue_missing_keys(&self, keys: &HashSet<String>) {
         let state = &mut *self.lock_mut();
 
         state.note_bucket_read();
-        self.snapshots().compare(state, keys);
+        self.snapshots().queue_missing_keys(state, keys);
         // Earlier releases stored reprovision requests under separate keys, and not in the records.
-        self.convert_requests(state);
+        self.migrate_legacy_requests(state);
     }
 }
 
@@ -187,13 +183,13 @@ impl ServerStore {
 
         let mut check_at = Instant::now();
         // Runs the closure whenever `sharing` is notified of a change, and at least about once per second.
-        let write = write_back(self.shared.sharing(), GATHER, async || {
+        let write = write_back(self.state_lock.sharing(), GATHER, async || {
             let mut written = Ok(());
             if check_at <= Instant::now() {
                 written = self.write_orders().await;
                 check_at = Instant::now() + CHECK_EVERY;
             }
-            self.follow_pause_order().await;
+            self.apply_pause_order().await;
 
             if written.is_ok() {
                 written = self.reread_from_stream_leader(shared).await;
@@ -215,7 +211,6 @@ impl ServerStore {
 
             let mut copies: Vec<&dyn BucketCopy> = vec![self];
             copies.extend(bindings);
-            // `>` matches all keys.
             shared.mirrored().follow(">", &copies).await;
         };
         tokio::join!(write, follow, self.purge_removed(shared), self.snapshots().run(shared));
@@ -223,9 +218,9 @@ impl ServerStore {
 
     /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
     async fn reread_from_stream_leader(&self, shared: &SharedStore) -> Result<(), BucketError> {
-        let doubted: Vec<_> = self.lock().bucket.doubted().clone().into_iter().collect();
+        let to_reread: Vec<_> = self.lock().bucket.to_reread().clone().into_iter().collect();
 
-        in_batches(&doubted, |(host, delivered)| async move {
+        in_batches(&to_reread, |(host, delivered)| async move {
             let (sequence, value) = shared.mirrored().read(&format!("{RECORD}{host}")).await?;
             self.note_reread(host, *delivered, sequence, &value);
             Ok(())
@@ -233,11 +228,11 @@ impl ServerStore {
         .await
     }
 
-    /// Applies the stream leader's `value` instead of the doubted one, which had the sequence number `delivered`.
-    /// Schedules a write if our record is newer.
+    /// Applies the stream leader's `value` instead of the one from the watch, which had the sequence number
+    /// `delivered`. Schedules a write if our record is newer.
     ///
-    /// `delivered` is 0 if the record was doubted because the watch did not deliver it. `sequence` is that of `value`,
-    /// and is 0 if the bucket lacks the key.
+    /// `delivered` is 0 if the watch did not deliver the record. `sequence` is that of `value`, and is 0 if the bucket
+    /// lacks the key.
     pub(crate) fn note_reread(&self, host: &Identity, delivered: u64, sequence: u64, value: &[u8]) {
         let state = &mut *self.lock_mut();
         let key = format!("{RECORD}{host}");
@@ -247,13 +242,13 @@ impl ServerStore {
         let is_in_bucket = sequence > 0;
         if is_in_bucket && !state.bucket.knows(&key, sequence) {
             let had_record = state.records.get(host).is_some();
-            self.changed_elsewhere(state, &key, sequence, value);
+            self.apply_bucket_value(state, &key, sequence, value);
 
-            // The leader has confirmed the doubted value, and it has added or removed a record. So the value is new
+            // The leader has confirmed the watch's value, and it has added or removed a record. So the value is new
             // despite its low sequence number, which means that the bucket was recreated and counts from zero again.
-            let was_news = had_record != state.records.get(host).is_some();
-            if was_news && sequence == delivered {
-                state.bucket.highest_seen = sequence;
+            let was_added_or_removed = had_record != state.records.get(host).is_some();
+            if was_added_or_removed && sequence == delivered {
+                state.bucket.highest_sequence = sequence;
             }
         }
 
@@ -352,7 +347,6 @@ impl ServerStore {
             is_discarded = state.bucket.discarded.contains(host);
         }
 
-        // `own` is `None` if the unwritten change is a removal.
         let own = own.map(|record| self.sealed(host, record));
 
         // After a conflict, this runs again with the value that the bucket has then. The bucket's record wins if
@@ -366,7 +360,7 @@ impl ServerStore {
                     newer = Some(stored.to_vec());
                 }
                 // If our change is abandoned, the record falls back to this one.
-                state.records.note_predecessor(host, self.upgraded(host, found));
+                state.records.update_record_to_restore(host, self.decrypt_and_migrate(host, found));
             }
 
             if newer.is_some() {
@@ -382,7 +376,7 @@ impl ServerStore {
         let version = own.as_ref().map_or(0, |own| own.version);
         // If ours is newer than the last known value, the write is tried without reading first.
         let expected_sequence = (known.version < version).then_some(known.sequence);
-        // *Discarded*: an operator has forgotten a server whose value we can't decode, so that may be overwritten.
+        // An operator has forgotten a server whose value we can't decode, so that value may be overwritten.
         let sequence = if is_discarded {
             shared.mirrored().update(&key, None, |stored| Ok::<_, BucketError>(change(stored))).await?
         } else {
@@ -401,7 +395,7 @@ impl ServerStore {
         }
 
         if let Some(newer) = newer {
-            self.changed_elsewhere(state, &key, sequence, &newer);
+            self.apply_bucket_value(state, &key, sequence, &newer);
         }
         Ok(())
     }
@@ -415,7 +409,7 @@ impl ServerStore {
         let merge = |stored: &[u8]| {
             let stored = decode::<OperatorOrders>(stored).unwrap_or_default();
             let state = &mut *self.lock_mut();
-            has_resumed |= state.orders().resumed > stored.resumed;
+            has_resumed |= state.orders().resumed_at > stored.resumed_at;
             state.change_orders(|orders| orders.merge(stored.clone()));
             if *state.orders() == stored { None } else { encode(state.orders()).ok() }
         };
@@ -429,30 +423,28 @@ impl ServerStore {
 
     /// Applies a new order to pause or resume all instances. An instance that an operator has paused or resumed
     /// individually since then stays that way.
-    async fn follow_pause_order(&self) {
-        // `pause_changed` is the time of the latest order, and `followed_pause` that of the last one applied here.
+    async fn apply_pause_order(&self) {
         let OperatorOrders { pause, pause_changed, .. } = self.lock().orders().clone();
-        if self.lock().bucket.followed_pause() >= pause_changed {
+        if self.lock().bucket.applied_pause_order() >= pause_changed {
             return;
         }
 
         let control = &self.settings.control;
-        // `control` pauses this instance alone. Automatic pauses, which no operator has ordered, don't count here.
         let own_pause = control.state().paused.filter(|own| !own.automatic);
         match (pause, own_pause) {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
             (None, Some(own)) if own.since <= pause_changed.seconds().0 => {
                 control.resume().await;
-                self.lock_mut().change_orders(|orders| orders.note_followed_end(self.now_ms()));
+                self.lock_mut().change_orders(|orders| orders.note_pause_ended_elsewhere(self.now_ms()));
             }
             _ => {}
         }
 
-        self.lock_mut().note_followed_pause(pause_changed);
+        self.lock_mut().note_applied_pause_order(pause_changed);
     }
 
     /// Applies a value from the bucket to our state, according to its key.
-    fn changed_elsewhere(&self, state: &mut TrackerState, key: &str, sequence: u64, value: &[u8]) {
+    fn apply_bucket_value(&self, state: &mut TrackerState, key: &str, sequence: u64, value: &[u8]) {
         match key {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
             SCAN_REPORT_KEY => {
@@ -460,7 +452,7 @@ impl ServerStore {
                 let report = state.fleet_scan.report.as_ref();
                 let is_unsupported =
                     report.is_some_and(|report| report.shows_unsupported_release(self.now_ms()));
-                self.snapshots().note_renewer(is_unsupported);
+                self.snapshots().note_renewing_instance(is_unsupported);
             }
             LEGACY_PAUSE_KEY => {
                 state.inherit_pause(decode::<LegacyPause>(value).ok().and_then(|old| old.paused));
@@ -486,9 +478,9 @@ impl ServerStore {
         let own = state.records.get(host);
 
         // Distinguish an operator's `forget` from other removals, because only `forget` takes a server out of our
-        // queue. An attempt that ends without a change removes its record too, but that server is still waiting.
-        // Such a record was `Configuring`. If we have no record, the removal only counts as `forget` if the key is
-        // new to us, and we are not removing the record ourselves (`removed`).
+        // queue. An attempt that ends without a change removes its record too, but that server is still waiting. Such a
+        // record was `Configuring`. If we have no record, the removal only counts as `forget` if the key is new to us,
+        // and we are not removing the record ourselves.
         let may_be_forgotten = match own {
             Some(own) => own.phase() != RecordPhase::Configuring,
             None => previous.is_none() && !state.bucket.removed.contains_key(host),
@@ -515,7 +507,7 @@ impl ServerStore {
         state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
 
         let has_phase = record.phase.is_some();
-        let mut record = self.upgraded(host, record);
+        let mut record = self.decrypt_and_migrate(host, record);
         let is_newer = match state.records.get(host) {
             // If two instances have derived different records from the same version, the one in the bucket wins.
             // Records of earlier releases have no phase to compare.
@@ -526,17 +518,16 @@ impl ServerStore {
             None => !state.records.is_full() && !state.records.unwritten().contains(host),
         };
 
-        // If our `once` steps are newer, this copies them into `record`, and returns them if they must be written
-        // again.
-        let missed_steps = state.records.get(host).and_then(|own| keep_later_steps(own, &mut record));
+        // Our `once` steps may be newer than those of a newer record.
+        let missed_steps = state.records.get(host).and_then(|own| carry_over_newer_steps(own, &mut record));
         if is_newer {
             self.adopt(state, host, Some(record));
         } else {
             // If our own change is abandoned, the record falls back to this one.
-            state.records.note_predecessor(host, record);
+            state.records.update_record_to_restore(host, record);
         }
         if let Some(steps) = missed_steps {
-            self.apply(state, host, RecordEvent::Steps(steps));
+            self.apply(state, host, RecordEvent::OnceStepsChanged(steps));
         }
     }
 }

@@ -23,8 +23,8 @@ impl ServerStore {
             sleep(BUCKET_POLL).await;
         }
 
-        // A fleet scan also creates records, but none with a change.
-        let has_records = self.lock().records.all().values().any(|record| record.change.is_some());
+        // A fleet scan also creates records, but none with a provisioning.
+        let has_records = self.lock().records.all().values().any(|record| record.provisioning.is_some());
         let has_state = has_records || self.admissions().is_some_and(Admissions::has_entries);
         if !has_state || !journal.is_paused_for_damage() {
             return;
@@ -40,7 +40,7 @@ impl ServerStore {
             control.pause(pause.who, pause.why, pause.since).await;
         } else {
             control.resume().await;
-            self.lock_mut().change_orders(|orders| orders.note_followed_end(self.now_ms()));
+            self.lock_mut().change_orders(|orders| orders.note_pause_ended_elsewhere(self.now_ms()));
         }
     }
 }

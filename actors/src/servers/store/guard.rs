@@ -14,7 +14,7 @@ use super::ServerStore;
 use crate::servers::state::{TrackerState, Waiter};
 
 /// The state, and one notification for each [`Waiter`].
-pub(crate) struct SharedState {
+pub(crate) struct StateLock {
     state: Mutex<TrackerState>,
     canary: Notify,
     confirmation: Notify,
@@ -24,7 +24,7 @@ pub(crate) struct SharedState {
     readers: watch::Sender<()>,
 }
 
-impl SharedState {
+impl StateLock {
     pub(crate) fn new(state: TrackerState) -> Self {
         Self {
             state: Mutex::new(state),
@@ -63,7 +63,7 @@ impl Deref for StateReader<'_> {
 /// Write access to the locked state. Dropping it wakes the loops that the changes affect.
 pub(crate) struct StateWriter<'a> {
     state: MutexGuard<'a, TrackerState>,
-    shared: &'a SharedState,
+    state_lock: &'a StateLock,
 }
 
 impl Deref for StateWriter<'_> {
@@ -84,12 +84,12 @@ impl Drop for StateWriter<'_> {
     fn drop(&mut self) {
         for waiter in self.state.take_waiters() {
             match waiter {
-                Waiter::Canary => self.shared.canary.notify_one(),
-                Waiter::Confirmation => self.shared.confirmation.notify_one(),
-                Waiter::Renewal => self.shared.renewal.notify_one(),
-                Waiter::Authorization => self.shared.authorization.notify_one(),
-                Waiter::Sharing => self.shared.sharing.notify_one(),
-                Waiter::Readers => self.shared.readers.send_replace(()),
+                Waiter::Canary => self.state_lock.canary.notify_one(),
+                Waiter::Confirmation => self.state_lock.confirmation.notify_one(),
+                Waiter::Renewal => self.state_lock.renewal.notify_one(),
+                Waiter::Authorization => self.state_lock.authorization.notify_one(),
+                Waiter::Sharing => self.state_lock.sharing.notify_one(),
+                Waiter::Readers => self.state_lock.readers.send_replace(()),
             }
         }
     }
@@ -98,12 +98,12 @@ impl Drop for StateWriter<'_> {
 impl ServerStore {
     /// Takes the lock, for reading. Readers exclude each other too.
     pub(crate) fn lock(&self) -> StateReader<'_> {
-        StateReader(self.shared.lock())
+        StateReader(self.state_lock.lock())
     }
 
     /// Takes the lock, for changing the state.
     pub(crate) fn lock_mut(&self) -> StateWriter<'_> {
-        StateWriter { state: self.shared.lock(), shared: &self.shared }
+        StateWriter { state: self.state_lock.lock(), state_lock: &self.state_lock }
     }
 
     /// Waits until the loop that grants canary slots has work.
@@ -111,26 +111,26 @@ impl ServerStore {
     /// Like the next three methods, this supports one waiter, and returns at once if there was a change since it last
     /// returned.
     pub(crate) async fn slots_changed(&self) {
-        self.shared.canary.notified().await;
+        self.state_lock.canary.notified().await;
     }
 
     /// Waits until the loop that pings unconfirmed servers has work.
     pub(crate) async fn awaited_changed(&self) {
-        self.shared.confirmation.notified().await;
+        self.state_lock.confirmation.notified().await;
     }
 
     /// Waits until the renewal loop has work.
     pub(crate) async fn schedule_changed(&self) {
-        self.shared.renewal.notified().await;
+        self.state_lock.renewal.notified().await;
     }
 
     /// Waits until the loop that sends authorization checks has work.
     pub(crate) async fn authorization_check_due(&self) {
-        self.shared.authorization.notified().await;
+        self.state_lock.authorization.notified().await;
     }
 
     /// Subscribes to all later changes of records. Any number of tasks may do so.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
-        self.shared.readers.subscribe()
+        self.state_lock.readers.subscribe()
     }
 }

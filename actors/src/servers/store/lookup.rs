@@ -3,13 +3,6 @@
 //! The main user is the scheduler, which itself only knows servers in provisioning mode. From here it gets what
 //! operators see of each server: its state, a note that explains the state, and the dates of its credentials.
 //! Provisioning attempts also ask about a server's history here.
-//!
-//! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
-//! it into provisioning mode, but its provisioning fails or is deferred.
-//!
-//! A record's `change` is the server's latest provisioning or renewal, and `is_own` says that this instance started it.
-//! `is_reprovisioning` holds from a reprovision request until the server is configured, and `is_in_renewal` until it is
-//! back in service.
 
 use std::time::Duration;
 
@@ -19,7 +12,7 @@ use super::ServerStore;
 use crate::model::{CredentialView, HostState};
 use crate::servers::failure::{NOT_SEEN, RecordFailureKind};
 use crate::servers::out_of_service::OutOfService;
-use crate::servers::record::{LossInsight, RecordPhase, ServerRecord};
+use crate::servers::record::{LossCause, RecordPhase, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::servers::time::UnixSeconds;
 
@@ -56,7 +49,6 @@ impl ServerStore {
 
     /// Whether other instances provision the same fleet.
     pub(crate) fn has_peers(&self) -> bool {
-        // `is_partial`: there are other instances, but they share no records with us.
         self.is_shared() || self.settings.is_partial
     }
 
@@ -66,10 +58,12 @@ impl ServerStore {
     /// `None` for a server that was sent a reprovision request, because that server needs a new attempt.
     pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.lock();
-        let record =
-            state.records.get(host).filter(|record| !self.is_own(record) && !record.is_reprovisioning())?;
+        let record = state
+            .records
+            .get(host)
+            .filter(|record| !self.is_own_provisioning(record) && !record.is_reprovisioning())?;
         // Until the server restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
-        (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
+        (record.phase() != RecordPhase::Configuring).then_some(record.last_seen.0)
     }
 
     /// Whether neither the shared records nor the fleet scan know this server. If it was ever configured, an operator
@@ -78,7 +72,8 @@ impl ServerStore {
         let state = self.lock();
         // A missing record only means something once the bucket has been read and a fleet scan has run, and while the
         // table has room for more records.
-        let knows_all = state.bucket.is_read() && state.fleet_scan.was_taken() && !state.records.is_full();
+        let knows_all =
+            state.bucket.is_read() && state.fleet_scan.has_completed_own_scan() && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
@@ -88,9 +83,12 @@ impl ServerStore {
         self.has_fleet_connection() || self.lock().fleet_scan.has_seen_restart
     }
 
-    /// Whether this instance has made the server's latest change, or none is known.
+    /// Whether this instance has started the server's latest provisioning, or none is known.
     pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
-        self.lock().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
+        self.lock()
+            .records
+            .get(host)
+            .is_none_or(|record| record.provisioning.is_none() || self.is_own_provisioning(record))
     }
 
     pub fn state(&self, host: &Identity) -> Option<HostState> {
@@ -105,7 +103,7 @@ impl ServerStore {
             return None;
         }
 
-        Some(self.now_ms().since(record.since))
+        Some(self.now_ms().since(record.phase_since))
     }
 
     /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
@@ -115,17 +113,17 @@ impl ServerStore {
     pub(crate) fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
         let state = self.lock();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
-        // `before_attempt` is the record without the effects of a running attempt. A lost server was not restarted if
-        // it has not been configured since the request, or if it is known that it was never told to restart
-        // (`NotRestarted`).
+        // A lost server was not restarted if it has not been configured since the request, or if it is known that it
+        // was never told to restart.
         let last = record.before_attempt();
-        let was_restarted = !last.is_reprovisioning() && last.insight() != Some(LossInsight::NotRestarted);
+        let was_restarted = !last.is_reprovisioning() && last.loss_cause() != Some(LossCause::NotRestarted);
         if was_restarted && last.phase() == RecordPhase::Lost {
             return None;
         }
 
-        let called_at = record.change.as_ref().map_or(record.since, |change| change.started);
-        Some(self.now_ms().since(called_at))
+        let requested_at =
+            record.provisioning.as_ref().map_or(record.phase_since, |provisioning| provisioning.started);
+        Some(self.now_ms().since(requested_at))
     }
 
     /// Whether a machine has ever been in service under this name.
@@ -180,8 +178,8 @@ impl ServerStore {
 
         Some(RecordView {
             state: record.phase().state(),
-            since: record.since.0,
-            seen: record.seen.0,
+            since: record.phase_since.0,
+            seen: record.last_seen.0,
             outstanding_step: self.outstanding_step(&state, host).cloned(),
             note: self.state_note(&state, host, record),
             credential,
@@ -217,8 +215,7 @@ impl ServerStore {
         }
 
         let network = placement.network.as_ref()?;
-        // The server has been configured for a network to which we have no connection.
-        if record.is_out_of_sight() {
+        if record.was_sent_to_unmonitored_network() {
             return Some(format!("the server's network `{network}` is not monitored"));
         }
         let is_waiting = record.phase().is_under_way() && self.is_network_unreachable(record);
@@ -232,7 +229,6 @@ impl ServerStore {
 
     /// Explains the server's state to operators.
     fn state_note(&self, state: &TrackerState, host: &Identity, record: &ServerRecord) -> Option<String> {
-        // The server was reprovisioned, and a machine with its host key has appeared under another name.
         if let Some(note) = state.note_on_old_name(host) {
             return Some(note);
         }
@@ -244,8 +240,7 @@ impl ServerStore {
         }
 
         let note = match (record.phase(), record.failure_kind) {
-            // The server was never configured. Its record only remembers `once` steps that could not be undone.
-            _ if record.is_only_for_steps() => {
+            _ if record.only_tracks_once_steps() => {
                 Some("provisioning was interrupted after some provider steps had run")
             }
             // The rules or the helper have shut the server down after a reprovision request.
@@ -259,8 +254,6 @@ impl ServerStore {
                 Some("upgrading Choria; the server will return with the new version")
             }
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
-            // `NoAnswer`: not seen after its configuration. `NoReturn`: it never arrived in provisioning mode.
-            // `out_of_service` says why it was expected there, and `Updating` is a Choria upgrade.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
                 if record.out_of_service != OutOfService::Updating =>
@@ -275,7 +268,6 @@ impl ServerStore {
             _ if self.has_unknown_expiry(state, record) => {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }
-            // A rescued server was locked out, and its rescue script has returned it to provisioning mode.
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
 

@@ -44,7 +44,6 @@ impl ServerStore {
 
         // In a cluster, an instance of an earlier release may have started using the old digest after we lost servers
         // under the new one. Those losses must still count.
-        // Each `canary_limit` is the canary limit of one revision with this digest, and knows the servers lost under it.
         let has_losses = self
             .lock()
             .records

@@ -1,9 +1,8 @@
 //! Owns the tracker's state behind one lock, and persists its records.
 //!
-//! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
-//! change. A single instance keeps records in its journal, and a cluster in a JetStream bucket. All loops of `servers`,
-//! the provisioning attempts and the scheduler share one [`ServerStore`], to which each submodule adds the methods for
-//! one topic.
+//! A single instance keeps records in its journal, and a cluster in a JetStream bucket. All loops of `servers`, the
+//! provisioning attempts and the scheduler share one [`ServerStore`], to which each submodule adds the methods for one
+//! topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
 //!
@@ -31,7 +30,7 @@ use futures::future::OptionFuture;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use self::guard::SharedState;
+use self::guard::StateLock;
 use self::migrate::EarlierRevisions;
 use self::protection::ProtectionQueue;
 use self::write_locks::RecordWriteLocks;
@@ -53,8 +52,8 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 /// The records of all servers and the rest of the tracker's state, with the means to persist them.
 pub struct ServerStore {
     pub(crate) settings: Arc<TrackerSettings>,
-    /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
-    pub(crate) shared: SharedState,
+    /// The tracker's state behind its lock.
+    pub(crate) state_lock: StateLock,
     /// Lets only one task at a time write a server's record to the bucket.
     write_locks: RecordWriteLocks,
     /// The digests of earlier releases that stay in use, so that an upgrade starts no new revision.
@@ -69,21 +68,20 @@ impl ServerStore {
     pub(crate) fn open(settings: Arc<TrackerSettings>) -> Self {
         let TrackerSettings { canary, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, canary.confirm_within);
-        // `settings.servers` is the fleet connection, so the last argument says that there is none.
         let mut table = RecordTable::new(CanaryLimits::new(canary), schedule, settings.servers.is_none());
 
         if let Some(authorization_checker) = &settings.authorization_checker {
             // Answers to authorization checks only count for the client identity that has sent them.
-            table.check_as(authorization_checker.client_identity_digest());
+            table.set_client_identity(authorization_checker.client_identity_digest());
         }
         let mut state = TrackerState::new(table, canary);
         state.networks.directory = Arc::clone(&settings.directory);
 
-        let shared = SharedState::new(state);
+        let state_lock = StateLock::new(state);
         let earlier = EarlierRevisions::new(&settings.journal);
         let store = Self {
             settings,
-            shared,
+            state_lock,
             write_locks: RecordWriteLocks::default(),
             earlier,
             opened_at: Instant::now(),
@@ -98,7 +96,7 @@ impl ServerStore {
     pub(crate) async fn run(&self) {
         // If the bindings are in the bucket of the records, one watch serves both.
         let bindings = match (self.admissions(), &self.settings.shared) {
-            (Some(admissions), Some(shared)) => admissions.copy_of(&shared.bucket.name),
+            (Some(admissions), Some(shared)) => admissions.mirror_of_bucket(&shared.bucket.name),
             _ => None,
         };
 
@@ -127,11 +125,11 @@ impl ServerStore {
         // Date a new failure after the last `resume`, even if our clock is behind, or it would count as cleared.
         let known_failure = state.records.get(host).and_then(ServerRecord::failed_at);
         if let Some(record) = record.as_mut().filter(|record| record.failed_at != known_failure) {
-            record.failed_at = record.failed_at.map(|at| at.max(state.orders().resumed));
+            record.failed_at = record.failed_at.map(|at| at.max(state.orders().resumed_at));
         }
 
         // A single instance needs no record just to remember `once` steps, because its journal has them.
-        record = record.filter(|record| self.is_shared() || !record.is_only_for_steps());
+        record = record.filter(|record| self.is_shared() || !record.only_tracks_once_steps());
 
         // Without a fleet connection, a server may never be confirmed. So it only holds its canary slot while it is
         // being configured.
@@ -142,7 +140,6 @@ impl ServerStore {
             record.slot = None;
         }
 
-        // A configured server in an unmonitored network can neither be confirmed nor lost, so it is `Unverified`.
         self.replace(state, host, record.map(ServerRecord::unverified_if_unmonitored));
     }
 
@@ -156,15 +153,14 @@ impl ServerStore {
         // The server's facts are large, so they are taken out of the snapshot and stored separately below.
         let facts = record.as_mut().and_then(|record| record.snapshot.as_mut()?.take_facts());
         let slot = record.as_ref().and_then(|record| record.slot);
-        // `is_out_of_sight`: the server was sent to an unmonitored network, so we will hear no more of it.
-        let is_over = record
-            .as_ref()
-            .is_none_or(|record| record.phase() == RecordPhase::Serving || record.is_out_of_sight());
+        let is_over = record.as_ref().is_none_or(|record| {
+            record.phase() == RecordPhase::Serving || record.was_sent_to_unmonitored_network()
+        });
         let old = self.adopt(state, host, record);
 
         // Admission has two exceptions by which a machine gets a name without the host key that is bound to it: our
         // reprovision request, and an operator's `accept --without-key`. Both end when the server that we were waiting
-        // for is in service, out of sight or forgotten.
+        // for is in service, in an unmonitored network, or forgotten.
         let was_expected = old.as_ref().is_some_and(|old| {
             old.is_reprovisioning()
                 || old.phase() == RecordPhase::Restarting
@@ -181,7 +177,7 @@ impl ServerStore {
             }
         }
         if let Some((old, new)) = old.as_ref().zip(state.records.get(host)) {
-            self.follow_renewal(host, old, new);
+            self.update_name_reservation(host, old, new);
         }
 
         // In a cluster, slots come from a shared semaphore, the governor, and have to be given back.
@@ -207,10 +203,9 @@ impl ServerStore {
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
-        // The record's broker network is brought up to date with this instance's `fleet.networks`.
         let record = record.map(|record| self.with_current_network(host, record));
         if self.is_shared() {
-            self.snapshots().follow_record(host, state.records.get(host), record.as_ref());
+            self.snapshots().sync_with_record(host, state.records.get(host), record.as_ref());
         }
         let old = state.set_record(host, record);
         if let Some(new) = state.records.get(host) {
@@ -239,7 +234,6 @@ impl ServerStore {
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.
     pub(crate) fn release(&self, host: &Identity) {
-        // There is a fleet connection, or the records are shared.
         if self.knows_fleet() {
             return;
         }
@@ -252,8 +246,7 @@ impl ServerStore {
                 self.snapshots().release(host);
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
-                // `Unseen` makes the phase `Unverified`.
-                self.apply(state, host, RecordEvent::Unseen);
+                self.apply(state, host, RecordEvent::Unverifiable);
             }
             _ => {}
         }
@@ -279,7 +272,6 @@ impl ServerStore {
 
     /// Whether this is the *responsible* instance: the only one that reprovisions servers.
     pub fn is_responsible(&self) -> bool {
-        // The instance must not be on standby, and must be the one that its cluster has chosen for renewal.
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 
@@ -288,8 +280,8 @@ impl ServerStore {
         (self.settings.canary.confirm_within * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
     }
 
-    /// Whether this instance started the server's latest change.
-    pub(crate) fn is_own(&self, record: &ServerRecord) -> bool {
-        record.change.as_ref().is_some_and(|change| change.by == self.settings.identity)
+    /// Whether this instance started the server's latest provisioning.
+    pub(crate) fn is_own_provisioning(&self, record: &ServerRecord) -> bool {
+        record.provisioning.as_ref().is_some_and(|provisioning| provisioning.by == self.settings.identity)
     }
 }

@@ -6,9 +6,6 @@
 //! known yet is pinged in all of them, and its first reply decides. An *unmonitored* network is one to which servers
 //! are sent, but to which we have no connection.
 //!
-//! `settings.servers` is the connection to the network `default`, `settings.networks` has those to the others, and
-//! `settings.directory` maps broker addresses to the declared networks.
-//!
 //! A ping is `Silent` if no valid reply arrives in time, and `Unknown` if it fails for a reason that says nothing about
 //! the server, such as a connection that is down. A removed server, or one in an unmonitored network, is `Silent`
 //! without being pinged.
@@ -64,12 +61,13 @@ impl ServerStore {
     }
 
     /// The first connection error if no network at all is reachable, and otherwise `None`.
-    pub(crate) fn fleet_problem(&self) -> Option<String> {
+    pub(crate) fn fleet_connection_problem(&self) -> Option<String> {
         let problems: Option<Vec<_>> = self.connections().map(|(_, servers)| servers.problem()).collect();
         problems?.into_iter().next()
     }
 
-    /// Why this network is unreachable. The outage of a deployment's only network is a [`Self::fleet_problem`].
+    /// Why this network is unreachable. The outage of a deployment's only network is a
+    /// [`Self::fleet_connection_problem`].
     pub(crate) fn network_problem(&self, network: &NetworkName) -> Option<String> {
         self.connection(network).filter(|_| self.has_several_networks())?.problem()
     }
@@ -95,8 +93,8 @@ impl ServerStore {
 
     /// The coverage of a fleet scan of these networks, which says whether they are all that we monitor.
     pub(crate) fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {
-        let is_whole = self.connections().all(|(network, _)| networks.contains(network));
-        ScanCoverage { networks, is_whole }
+        let has_all_networks = self.connections().all(|(network, _)| networks.contains(network));
+        ScanCoverage { networks, has_all_networks }
     }
 
     /// The network that operators see for a server, if there are several.
@@ -109,8 +107,12 @@ impl ServerStore {
         let records = &self.lock().records;
         let has_any =
             records.servers_by_network().keys().any(|name| self.settings.directory.is_unmonitored(name));
-        // `is_out_of_sight` leaves out the servers that are still being configured for such a network.
-        if has_any { records.all().values().filter(|record| record.is_out_of_sight()).count() } else { 0 }
+        // Servers that are still being configured for such a network don't count yet.
+        if has_any {
+            records.all().values().filter(|record| record.was_sent_to_unmonitored_network()).count()
+        } else {
+            0
+        }
     }
 
     /// Updates a record's network according to this instance's `fleet.networks`.
@@ -124,18 +126,15 @@ impl ServerStore {
             Some(directory.place(BrokerSettings::read(|key| snapshot.sent.setting(key))))
         };
 
-        // `sent` finds the network of the brokers in the server's last configuration. It decrypts the snapshot, and
-        // `update` only calls it if the record names no declared network.
         record.placement = directory.update(&record.placement, sent);
-        // Nothing can confirm a configured server in an unmonitored network, so its phase becomes `Unverified`.
         record.unverified_if_unmonitored()
     }
 
     /// Records the network in which a fleet scan has found a server whose network was not known.
     pub(crate) fn assign_network(&self, state: &mut TrackerState, host: &Identity, network: &NetworkName) {
         let Some(record) = state.records.get(host) else { return };
-        // While a change is under way, the reply may come from another machine with this name. `accept_answer` then
-        // sets the network, because it checks the token in the reply.
+        // While a provisioning is under way, the reply may come from another machine with this name.
+        // `adopt_network_of_reply` then sets the network, because it checks the token in the reply.
         if record.placement.network.is_some() || record.phase().is_under_way() {
             return;
         }
@@ -143,7 +142,7 @@ impl ServerStore {
         let placement = self.settings.directory.placement_in(network);
         // If we only know that a server is running, its record is not stored, and is only changed in memory.
         if record.is_stored() {
-            self.apply(state, host, RecordEvent::Located(placement));
+            self.apply(state, host, RecordEvent::NetworkFound(placement));
         } else {
             state.records.note_placement(host, placement);
         }
@@ -160,7 +159,6 @@ impl ServerStore {
         let addressee = self.addressee(name).unwrap_or_default();
         let placement = {
             let records = &self.lock().records;
-            // A server that its configuration has renamed keeps its record under the original name.
             let record = records.get(records.recorded_name(name));
             // Until it is configured, a server that is being moved can only answer in its old network.
             let record =
@@ -183,7 +181,7 @@ impl ServerStore {
     async fn ping_in(&self, network: &NetworkName, name: &Identity, addressee: Addressee) -> PingResult {
         // A ping would wait for the link to reconnect, and so hold up the pings in other networks.
         match self.connection(network).filter(|_| self.network_problem(network).is_none()) {
-            Some(servers) => servers.ping_only(name, addressee).await,
+            Some(servers) => servers.ping_addressee(name, addressee).await,
             None => PingResult::Unknown,
         }
     }
@@ -200,7 +198,9 @@ impl ServerStore {
         let mut result = PingResult::Silent;
         while let Some((network, found)) = pings.next().await {
             match &found {
-                PingResult::Answered { token, .. } if self.accept_answer(name, network, token.as_deref()) => {
+                PingResult::Answered { token, .. }
+                    if self.adopt_network_of_reply(name, network, token.as_deref()) =>
+                {
                     return found;
                 }
                 PingResult::Unknown => result = PingResult::Unknown,
@@ -212,7 +212,7 @@ impl ServerStore {
 
     /// Whether this reply comes from the recorded server. The first such reply sets the record's network, which is
     /// stored with the record's next change.
-    fn accept_answer(&self, name: &Identity, network: &NetworkName, token: Option<&str>) -> bool {
+    fn adopt_network_of_reply(&self, name: &Identity, network: &NetworkName, token: Option<&str>) -> bool {
         let state = &mut *self.lock_mut();
         let host = state.records.recorded_name(name).clone();
         let Some(record) = state.records.get(&host) else { return true };
@@ -220,7 +220,6 @@ impl ServerStore {
         if let Some(known) = &record.placement.network {
             return known == network;
         }
-        // `record.token` is a digest of the token with which the server must sign its replies.
         let has_its_token = record.token.is_none() || record.token == token.map(token_digest);
         if has_its_token {
             state.records.note_placement(&host, self.settings.directory.placement_in(network));
@@ -238,7 +237,7 @@ impl ServerStore {
 
             let state = &mut *self.lock_mut();
             // No server is reprovisioned before the first fleet scan anyway.
-            if state.fleet_scan.is_first_pending {
+            if state.fleet_scan.is_first_scan_pending {
                 continue;
             }
 
@@ -300,12 +299,11 @@ fn foreign_names(state: &TrackerState) -> impl Iterator<Item = NetworkProblem> {
 fn undeclared(state: &TrackerState) -> Vec<NetworkProblem> {
     let mut by_brokers = BTreeMap::new();
     for (host, record) in state.records.awaited_records() {
-        // Counts the servers that were lost after we sent them these brokers. A server that `is_reprovisioning` was
-        // lost before it got a new configuration.
+        // A server that is still being reprovisioned was lost before it got these brokers.
         if let Some(brokers) = &record.placement.undeclared_brokers
             && record.phase() == RecordPhase::Lost
             && !record.is_reprovisioning()
-            && record.change.is_some()
+            && record.provisioning.is_some()
         {
             let (servers, example) = by_brokers.entry(brokers).or_insert((0, host));
             *servers += 1;

@@ -31,16 +31,17 @@ impl ServerStore {
         self.settings.once_steps.iter().map(String::as_str)
     }
 
-    /// Since when the server's steps have been outstanding or, if that is unknown, when its previous change started.
+    /// Since when the server's steps have been outstanding or, if that is unknown, when its previous provisioning
+    /// started.
     ///
-    /// The caller disregards older attempts in the journal, because they were for a machine that has been forgotten,
-    /// or for steps that were undone. `before_attempt` is the record as it was before the running attempt.
+    /// The caller disregards older attempts in the journal, because they were for a machine that has been forgotten, or
+    /// for steps that were undone.
     pub(crate) fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
         let state = self.lock();
         let record = state.records.get(host)?;
         match &record.once {
             Some(once) => Some(once.outstanding_since),
-            None => Some(record.before_attempt().change.as_ref()?.started),
+            None => Some(record.before_attempt().provisioning.as_ref()?.started),
         }
     }
 
@@ -58,11 +59,10 @@ impl ServerStore {
 
         // The version is the current time, but rises even if the clock is behind.
         new.version = self.now_ms().max(UnixMillis(old.version.0.saturating_add(1)));
-        // A step has newly become outstanding.
         if !new.outstanding().is_subset(old.outstanding()) {
             new.outstanding_since = new.version;
         }
-        self.apply(state, host, RecordEvent::Steps(new));
+        self.apply(state, host, RecordEvent::OnceStepsChanged(new));
     }
 
     /// The first step that is outstanding for this server although it is in service. Steps that are no longer
@@ -72,7 +72,6 @@ impl ServerStore {
         state: &'a TrackerState,
         host: &Identity,
     ) -> Option<&'a String> {
-        // The table's `with_outstanding_steps` is an index of names, so this ends early for all other servers.
         let record = state.records.get(state.records.with_outstanding_steps().get(host)?)?;
         record.once.as_ref()?.outstanding().iter().find(|step| self.runs_once(step))
     }
@@ -94,13 +93,13 @@ pub(super) fn steps_version(record: &ServerRecord) -> Option<UnixMillis> {
     record.once.as_ref().map(|once| once.version)
 }
 
-/// Copies the state of the `once` steps from our record (`own`) into a record that has arrived from the bucket
-/// (`other`), if `other` is at least as new as a whole but has older steps.
+/// Copies the state of the `once` steps from our record into one that has arrived from the bucket, if that is at least
+/// as new as a whole but has older steps.
 ///
 /// This happens if the other instance wrote at the same time as we did, or runs an earlier release, which drops the
 /// steps. Returns our state if the caller should write it to the bucket now, which is only needed if the two records
 /// differ in their outstanding steps.
-pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
+pub(super) fn carry_over_newer_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
     // If `other` has no steps, either an earlier release has dropped them, or the server was forgotten and must run
     // them all again. They count as dropped only if both records say that the server has been in service.
     let is_same_server = other.once.is_some() || (own.has_served() && other.has_served());

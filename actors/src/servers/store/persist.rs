@@ -1,5 +1,5 @@
-//! Loads the servers' records at startup and persists each change, along with the operators' *orders* to pause or
-//! resume. `ServerStore::open` and `ServerStore::replace` call this.
+//! Loads the servers' records at startup and persists each change, along with the operators' orders to pause or resume.
+//! `ServerStore::open` and `ServerStore::replace` call this.
 //!
 //! A single instance keeps everything in its journal, its database on disk. In a cluster, records are only marked as
 //! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
@@ -53,26 +53,25 @@ impl ServerStore {
         state.change_orders(|orders| {
             *orders = stored;
             // Records from before this time may be outdated, and their servers have to be verified again.
-            orders.restored = orders.restored.max(self.restored_at());
+            orders.restored_at = orders.restored_at.max(self.restored_at());
         });
         // An automatic pause that an earlier release has stored continues after the upgrade.
         state.inherit_pause(
             journal.values::<LegacyPause>(LEGACY_PAUSE_KEY).pop().and_then(|(_, stages)| stages.paused),
         );
-        // The servers that did not answer their last ping or fleet scan.
-        state.fleet_scan.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
+        state.fleet_scan.silent =
+            SilentServers::from_journal(self.journal_values_by_host(SILENT).collect(), journal.clone());
 
-        for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
+        for (host, mut record) in self.journal_values_by_host::<ServerRecord>(RECORD) {
             if let Some(snapshot) = self.snapshots().read_from_journal(&host) {
                 record.snapshot = Some(snapshot);
             }
-            // `upgraded` derives the phase that records of earlier releases lack. It takes a server as restarting if
-            // its change began after the given time, which `i64::MAX` rules out.
-            let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
+            let record =
+                self.decrypt_private_part(&host, record).migrated(UnixMillis(i64::MAX), self.settled_phase());
             let record = self.with_current_network(&host, record);
 
-            // A server that was confirmed after a change shows that this instance can see servers come up.
-            let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
+            // A server that was confirmed after a provisioning shows that this instance can see servers come up.
+            let was_confirmed = record.phase() == RecordPhase::Serving && record.provisioning.is_some();
             state.fleet_scan.has_seen_restart |= was_confirmed;
             state.set_record(&host, Some(record));
             // The instance may have run alone before, so the bucket may lack this record.
@@ -81,15 +80,14 @@ impl ServerStore {
             }
         }
 
-        // Moves the reprovision requests under `REQUESTED` into the records. That needs all records, so in a cluster it
-        // happens once the bucket has been read.
+        // The migration needs all records, so in a cluster it happens once the bucket has been read.
         if !self.is_shared() {
-            self.convert_requests(state);
+            self.migrate_legacy_requests(state);
         }
     }
 
-    /// When the journal was last found to be from a backup (`restored_at`), or to lack writes (`outdated_at`). Zero
-    /// without a fleet connection, where that makes no difference.
+    /// When the journal was last found to be from a backup, or to lack writes. Zero without a fleet connection, where
+    /// that makes no difference.
     ///
     /// In both cases, servers may have changed since their records were written.
     fn restored_at(&self) -> UnixMillis {
@@ -103,7 +101,7 @@ impl ServerStore {
     /// Completes the token that a running server has shown with what a token doesn't say, if we issued it while the
     /// journal could not be written. The server has the same provisioning.jwt as before, and without the expiry of that
     /// file it would no longer be renewed.
-    pub(crate) fn with_lost_details(
+    pub(crate) fn with_provisioning_jwt_expiry(
         &self,
         known: Option<&ServerRecord>,
         shown: ServerCredential,
@@ -112,15 +110,14 @@ impl ServerStore {
         let was_lost = |old: &ServerCredential| old.issued < shown.issued && Some(shown.issued) <= reopened;
 
         match known.map(|known| known.credential).filter(was_lost) {
-            Some(old) => ServerCredential { provisioning_expires: old.provisioning_expires, ..shown },
+            Some(old) => ServerCredential { provisioning_jwt_expires: old.provisioning_jwt_expires, ..shown },
             None => shown,
         }
     }
 
-    /// Completes a record from the server's saved roster entry (`row`), where earlier releases stored whether it is in
-    /// service.
+    /// Completes a record from the server's saved roster entry, where earlier releases stored whether it is in service.
     ///
-    /// That is not needed with a fleet connection or shared records (`knows_fleet`), which know more than the row.
+    /// That is not needed with a fleet connection or shared records, which know more than that entry.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
@@ -130,7 +127,6 @@ impl ServerStore {
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
-                // `by_event`: a startup event has confirmed the server, so this instance can see servers come up.
                 state.fleet_scan.has_seen_restart |= by_event;
                 (RecordEvent::Answered, since_ms)
             }
@@ -146,12 +142,15 @@ impl ServerStore {
     }
 
     /// The journal's values whose keys consist of this prefix and a server's name.
-    pub(crate) fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
+    pub(crate) fn journal_values_by_host<T: DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = (Identity, T)> {
         let values = self.settings.journal.each_value(prefix);
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 
-    /// The phase of a server whose change had no known failure. Only a fleet connection can verify that it is in
+    /// The phase of a server whose provisioning had no known failure. Only a fleet connection can verify that it is in
     /// service.
     pub(crate) fn settled_phase(&self) -> RecordPhase {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
@@ -159,15 +158,14 @@ impl ServerStore {
 
     /// Decrypts a record from the bucket, and fills in the fields that an instance of an earlier release doesn't
     /// write.
-    pub(crate) fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
-        // Records of earlier releases have no phase. One whose change began after this may still be restarting.
+    pub(crate) fn decrypt_and_migrate(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
+        // Records of earlier releases have no phase. One whose provisioning began after this may still be restarting.
         let recent = self.now_ms() - self.settings.canary.confirm_within;
-        self.opened(host, record).upgraded(recent, self.settled_phase())
+        self.decrypt_private_part(host, record).migrated(recent, self.settled_phase())
     }
 
     /// Queues the write of a server's record, or of its removal. `old` is the previous record.
     pub(crate) fn persist(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
-        // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);
         if record.is_none() && !was_stored {
@@ -202,12 +200,12 @@ impl ServerStore {
 
     /// Orders all instances to pause, or with `None` to resume.
     pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), SharedStoreError> {
-        let is_ordered = self.order_pause(pause);
+        let is_ordered = self.set_cluster_pause(pause);
         if is_ordered { self.store_orders().await } else { Ok(()) }
     }
 
     /// Changes the order in memory only. Returns false if there are no other instances to tell.
-    pub(crate) fn order_pause(&self, pause: Option<PausedBy>) -> bool {
+    pub(crate) fn set_cluster_pause(&self, pause: Option<PausedBy>) -> bool {
         if !self.is_shared() {
             return false;
         }
@@ -220,7 +218,7 @@ impl ServerStore {
             orders.pause = pause;
         });
         // The caller pauses or resumes this instance itself, so the order counts as followed here.
-        state.note_followed_pause(changed);
+        state.note_applied_pause_order(changed);
         true
     }
 

@@ -40,8 +40,9 @@ impl ProtectionQueue {
 fn is_confirmed(record: &ServerRecord) -> bool {
     let is_settled =
         matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) && !record.is_retired();
-    // A lost server without a change fell silent when its credentials expired.
-    let has_expired = record.phase() == RecordPhase::Lost && record.change.is_none() && record.has_served();
+    // A lost server without a provisioning fell silent when its credentials expired.
+    let has_expired =
+        record.phase() == RecordPhase::Lost && record.provisioning.is_none() && record.has_served();
     record.is_stored() && (is_settled || has_expired || record.is_in_renewal())
 }
 
@@ -61,10 +62,10 @@ impl ServerStore {
     }
 
     /// Updates a reserved name when this instance configures its reprovisioned server, or finds it in service again.
-    pub(super) fn follow_renewal(&self, host: &Identity, old: &ServerRecord, new: &ServerRecord) {
+    pub(super) fn update_name_reservation(&self, host: &Identity, old: &ServerRecord, new: &ServerRecord) {
         let Some(admissions) = self.protecting_admissions() else { return };
 
-        let is_back = new.phase() == RecordPhase::Serving || new.is_out_of_sight();
+        let is_back = new.phase() == RecordPhase::Serving || new.was_sent_to_unmonitored_network();
         let has_ended = is_back && old.phase() != new.phase();
         let names = [Some(host), old.serves_as.as_ref(), new.serves_as.as_ref()];
         for name in names.into_iter().flatten() {
@@ -87,13 +88,13 @@ impl ServerStore {
         loop {
             self.protection_queue.changed.notified().await;
             let hosts = std::mem::take(&mut *self.protection_queue.hosts.lock());
-            let (own, others): (Vec<_>, Vec<_>) =
+            let (provisioned_here, provisioned_elsewhere): (Vec<_>, Vec<_>) =
                 hosts.into_iter().partition(|host| !self.is_shared() || self.is_changed_here(host));
 
-            self.protect_all(own).await;
-            if !others.is_empty() {
+            self.protect_all(provisioned_here).await;
+            if !provisioned_elsewhere.is_empty() {
                 sleep(WAIT).await;
-                self.protect_all(others).await;
+                self.protect_all(provisioned_elsewhere).await;
             }
         }
     }
@@ -118,9 +119,10 @@ impl ServerStore {
 
         // Releases before 0.7.0 only note a reprovision request in the record, which may be forged. So that counts
         // only while such an instance is running.
-        if server.is_in_renewal && self.is_shared() && admissions.is_closed(&running) {
+        if server.is_in_renewal && self.is_shared() && admissions.is_reserved_without_request(&running) {
             admissions.refresh(&running).await?;
-            let is_unnoted = || admissions.is_closed(&running) && self.is_in_renewal_as(name);
+            let is_unnoted =
+                || admissions.is_reserved_without_request(&running) && self.is_in_renewal_as(name);
             if is_unnoted() && self.settings.instance.has_unprotecting_peer().await && is_unnoted() {
                 admissions.note_request_sent(&running).await?;
             }
@@ -142,7 +144,7 @@ impl ServerStore {
 
         let running = record.serves_as.clone().unwrap_or_else(|| host.clone());
         let expires = record.credential.expires.map(|expires| expires.0);
-        if expires.is_some_and(|expires| admissions.is_up_to_date(&running, expires)) {
+        if expires.is_some_and(|expires| admissions.is_bound_with_expiry(&running, expires)) {
             return None;
         }
 
@@ -154,7 +156,8 @@ impl ServerStore {
             configured: snapshot.as_ref().map_or(record.credential.issued.0, |snapshot| snapshot.taken),
             expires,
             machine: snapshot.as_ref().map(|snapshot| snapshot.input.machine.clone().unwrap_or_default()),
-            is_ours: record.snapshot.is_some() || (record.change.is_some() && !is_in_renewal),
+            is_configured_by_us: record.snapshot.is_some()
+                || (record.provisioning.is_some() && !is_in_renewal),
             is_in_renewal,
         };
         Some((running, server))

@@ -4,9 +4,6 @@
 //! Running servers may be able to read and write a cluster's bucket. So error texts from helpers, providers and
 //! servers, and the state of `once` steps, only reach the bucket encrypted (`private.rs`). The ciphertext is
 //! tied to one server and one provisioning, so it can't be copied into another record.
-//!
-//! The field `sealed` has the ciphertext. In memory, that field is only set if this instance could not decrypt the
-//! ciphertext.
 
 use quartermaster_proto::choria::Identity;
 
@@ -16,10 +13,9 @@ use crate::snapshot::SnapshotKeys;
 
 /// The label that ties the ciphertext to the server's name, and to the provisioning that issued its credentials.
 fn label(host: &Identity, record: &ServerRecord) -> String {
-    // `sealed_debt` is set while the ciphertext has an outstanding `once` step, and is the issue time with which it was
-    // encrypted. If an instance that lacks the key issues new credentials, the label thus stays the same, and the other
-    // instances can still decrypt the step.
-    let provisioned = record.sealed_debt.unwrap_or(record.credential.issued);
+    // The label keeps the issue time with which an outstanding `once` step was encrypted. If an instance that lacks the
+    // key issues new credentials, the other instances can thus still decrypt the step.
+    let provisioned = record.outstanding_step_sealed_at.unwrap_or(record.credential.issued);
     format!("record of {host}, provisioned at {}", provisioned.0)
 }
 
@@ -38,22 +34,22 @@ impl ServerStore {
         }
 
         // A ciphertext that we couldn't decrypt may hold `once` steps, which matter more than our error texts. So it is
-        // kept, and our own private part is dropped, if it has an outstanding step (`has_unreadable_steps`), or if we
-        // have no `once` steps of our own to store.
+        // kept, and our own private part is dropped, if it has an outstanding step, or if we have no `once` steps of
+        // our own to store.
         let keeps_other_seal =
             record.has_unreadable_steps() || (record.sealed.is_some() && record.once.is_none());
         let outstanding_since = record.has_outstanding_steps().then_some(record.credential.issued);
         if let Some(part) = record.take_private()
             && !keeps_other_seal
         {
-            record.sealed_debt = outstanding_since;
+            record.outstanding_step_sealed_at = outstanding_since;
             record.sealed = self.keys().and_then(|keys| keys.seal_part(&label(host, &record), &part));
         }
         record
     }
 
     /// The record with its private part decrypted. If we lack the key, the ciphertext stays in the record.
-    pub(crate) fn opened(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
+    pub(crate) fn decrypt_private_part(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         if let Some((keys, sealed)) = self.keys().zip(record.sealed.as_ref())
             && let Some(part) = keys.open_part(&label(host, &record), sealed)
         {

@@ -16,7 +16,7 @@ pub(super) struct RecordWriteLocks(Mutex<HashMap<Identity, watch::Sender<()>>>);
 
 /// Releases the lock when it is dropped, even if the task is canceled.
 pub(super) struct RecordWriteGuard<'a> {
-    turns: &'a RecordWriteLocks,
+    locks: &'a RecordWriteLocks,
     host: &'a Identity,
 }
 
@@ -25,10 +25,10 @@ impl RecordWriteLocks {
     pub(crate) async fn take<'a>(&'a self, host: &'a Identity) -> RecordWriteGuard<'a> {
         loop {
             let mut other = match self.lock().entry(host.clone()) {
-                Entry::Occupied(turn) => turn.get().subscribe(),
+                Entry::Occupied(held) => held.get().subscribe(),
                 Entry::Vacant(free) => {
                     free.insert(watch::Sender::new(()));
-                    return RecordWriteGuard { turns: self, host };
+                    return RecordWriteGuard { locks: self, host };
                 }
             };
 
@@ -44,6 +44,6 @@ impl RecordWriteLocks {
 
 impl Drop for RecordWriteGuard<'_> {
     fn drop(&mut self) {
-        self.turns.lock().remove(self.host);
+        self.locks.lock().remove(self.host);
     }
 }

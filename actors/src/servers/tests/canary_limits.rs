@@ -40,7 +40,7 @@ fn limit_falls_back_when_the_confirmations_are_old() {
 
         // A server that returns from an absence was not confirmed again.
         sleep(5 * MINUTE).await;
-        for event in [RecordEvent::Silent, RecordEvent::Answered] {
+        for event in [RecordEvent::WentAbsent, RecordEvent::Answered] {
             let store = &site.tracker().store;
             (0..50).for_each(|number| store.apply(&mut store.lock_mut(), &host(number), event.clone()));
         }
@@ -381,7 +381,7 @@ fn earlier_revision_continues_unless_ours_has_losses() {
         site.provision(0..2, 5 * MINUTE).await;
         let lost = site.tracker().store.lock().records.get(&host(0)).unwrap().clone();
         let mut older = lost.clone();
-        older.change.as_mut().unwrap().revision = "01d0".to_owned();
+        older.provisioning.as_mut().unwrap().revision = "01d0".to_owned();
 
         let folder = tempfile::tempdir().unwrap();
         let (journal, _) = JournalHandle::open(folder.path(), HistoryLimits::STANDARD, 0).unwrap();

@@ -25,14 +25,14 @@ struct Case {
     checks: Option<PreflightChecks>,
     changes: Vec<PartChange>,
     is_superseded: bool,
-    checks_as: Option<u64>,
+    active_client_identity: Option<u64>,
     own_credentials: Vec<OwnCredential>,
 }
 
 impl Case {
     fn new() -> Self {
         let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
-        let discovered = RecordEvent::Discovered(credential(START));
+        let discovered = RecordEvent::OtherTokenShown(credential(START));
         let checks = PreflightChecks {
             observed: CHECKED.to_vec(),
             is_allowed: true,
@@ -46,15 +46,16 @@ impl Case {
             checks: Some(checks),
             changes: Vec::new(),
             is_superseded: false,
-            checks_as: Some(OUR_LOGIN),
+            active_client_identity: Some(OUR_LOGIN),
             own_credentials: Vec::new(),
         };
         case.answer(AuthorizationAnswer::Allows, 1, OUR_LOGIN);
         case
     }
 
-    fn answer(&mut self, says: AuthorizationAnswer, days_ago: i64, login: u64) {
-        self.record.answer = Some(AuthorizationResult { says, at: at(NOW - days_ago * DAY), login });
+    fn answer(&mut self, says: AuthorizationAnswer, days_ago: i64, client_identity: u64) {
+        self.record.authorization_result =
+            Some(AuthorizationResult { says, at: at(NOW - days_ago * DAY), client_identity });
     }
 
     fn checks(&mut self) -> &mut PreflightChecks {
@@ -81,8 +82,8 @@ impl Case {
             },
             checked_at: Some(at(NOW)),
             is_superseded: self.is_superseded,
-            is_change_stopped: false,
-            checks_as: self.checks_as,
+            has_known_bad_diff_during_stop: false,
+            active_client_identity: self.active_client_identity,
             own_credentials: &self.own_credentials,
             schedule: &self.schedule,
         };
@@ -139,7 +140,7 @@ fn obstacle_counts_however_far_away() {
     };
 
     check(
-        |case| case.record.credential.provisioning_expires = Some(at(DUE)),
+        |case| case.record.credential.provisioning_jwt_expires = Some(at(DUE)),
         Kind::Returns,
         "provisioning_jwt",
     );
@@ -168,7 +169,7 @@ fn answer_outweighs_the_policy_that_was_sent() {
     use AuthorizationAnswer::{Allows, Refuses, Unclear};
     use ConditionStatus::{False, Unknown};
 
-    for (checks_as, says, days_ago, login, expected) in [
+    for (active_client_identity, says, days_ago, client_identity, expected) in [
         (Some(OUR_LOGIN), Allows, 2, OUR_LOGIN, None),
         (Some(OUR_LOGIN), Allows, 4, OUR_LOGIN, Some((Unknown, "not_asked"))),
         (Some(OUR_LOGIN), Refuses, 9, OUR_LOGIN, Some((False, "would_refuse"))),
@@ -181,10 +182,14 @@ fn answer_outweighs_the_policy_that_was_sent() {
         (None, Unclear, 1, OUR_LOGIN, Some((Unknown, "did_not_agree"))),
     ] {
         let gaps = gaps_after(|case| {
-            case.checks_as = checks_as;
-            case.answer(says, days_ago, login);
+            case.active_client_identity = active_client_identity;
+            case.answer(says, days_ago, client_identity);
         });
         let expected = expected.map(|(status, reason)| (Kind::Obeys, status, reason));
-        assert_eq!(gaps, expected.as_slice(), "{checks_as:?} {says:?} {days_ago} {login}");
+        assert_eq!(
+            gaps,
+            expected.as_slice(),
+            "{active_client_identity:?} {says:?} {days_ago} {client_identity}"
+        );
     }
 }

@@ -20,7 +20,7 @@ const EMERGENCY: Urgency = Urgency::Emergency { is_expected_to_wait: false };
 const EMERGENCY_WITH_WAIT: Urgency = Urgency::Emergency { is_expected_to_wait: true };
 
 fn record(credential: ServerCredential) -> ServerRecord {
-    ServerRecord::default().after(RecordEvent::Discovered(credential), UnixMillis::default()).unwrap()
+    ServerRecord::default().after(RecordEvent::OtherTokenShown(credential), UnixMillis::default()).unwrap()
 }
 
 /// A server with a token, which returns by itself once that has expired.
@@ -105,7 +105,7 @@ impl Case {
         let fleet = FleetState {
             schedule: &self.schedule,
             revision: self.revision.to_owned(),
-            resumed: UnixMillis::default(),
+            resumed_at: UnixMillis::default(),
             data_changed: at(self.data_changed).millis(),
             is_paused: self.is_paused,
             pace: Pace {
@@ -158,7 +158,7 @@ fn server_is_only_renewed_if_it_can_return_with_better_credentials() {
     use Obstacle::*;
     let jwt_ends = ProvisioningJwtEnds { is_now: true };
     let old = credential(START);
-    let token = |expires: Option<i64>| ServerCredential { provisioning_expires: expires.map(at), ..old };
+    let token = |expires: Option<i64>| ServerCredential { provisioning_jwt_expires: expires.map(at), ..old };
     let ca = |expires| ServerCredential { ca_expires: Some(at(expires)), ..old };
 
     for (credential, signer, automatic, requested) in [
@@ -305,7 +305,7 @@ fn server_that_misses_its_windows_is_renewed_in_the_last_tenth_of_its_life() {
 #[test]
 fn server_does_not_wait_for_a_window_that_its_provisioning_jwt_will_not_see() {
     let mut case = Case::with_window(&[]);
-    case.record.credential.provisioning_expires = Some(at(DUE + 17 * HOUR));
+    case.record.credential.provisioning_jwt_expires = Some(at(DUE + 17 * HOUR));
 
     assert_eq!(case.on(DUE), call(Urgency::Due));
 }

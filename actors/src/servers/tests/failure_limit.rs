@@ -7,7 +7,7 @@ use crate::model::PartChange;
 use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::window::RenewalWindow;
 use crate::servers::failure::RecordFailure;
-use crate::servers::record::{LossInsight, ReprovisionRequest, ServerChange};
+use crate::servers::record::{LossCause, ReprovisionRequest, ServerProvisioning};
 
 const HOUR: Duration = Duration::from_hours(1);
 /// All servers of [`SimulatedTracker::renewing`] are due by then, and none is near its expiry.
@@ -291,7 +291,7 @@ fn long_stop_does_not_hide_a_server_that_expires_sooner() {
 /// Whether a running server has failed after these events.
 fn has_failed_after(events: &[RecordEvent]) -> bool {
     let mut record = ServerRecord::default();
-    let discovered = RecordEvent::Discovered(credential(START));
+    let discovered = RecordEvent::OtherTokenShown(credential(START));
     for (event, second) in std::iter::once(&discovered).chain(events).zip(START..) {
         record = record.after(event.clone(), at(second).millis()).unwrap();
     }
@@ -302,23 +302,24 @@ fn has_failed_after(events: &[RecordEvent]) -> bool {
 fn failure_begins_and_ends_with_the_server_itself() {
     use RecordEvent::{Answered, CheckTimedOut, Configured, Expired, Retired, Silent};
 
-    let renewal = ServerChange { is_renewal: true, ..ServerChange::default() };
+    let renewal = ServerProvisioning { is_renewal: true, ..ServerProvisioning::default() };
     let reprovisioned = || RecordEvent::Reprovisioning(renewal.clone());
-    let configuring = |change: ServerChange| RecordEvent::Configuring(change, Box::default(), None);
+    let configuring = |change: ServerProvisioning| RecordEvent::Configuring(change, Box::default(), None);
     let unchecked = || configuring(renewal.clone());
-    let checked = || configuring(ServerChange { needs_check: true, ..renewal.clone() });
-    let foreseen = ServerChange { is_foreseen: true, ..renewal.clone() };
+    let checked = || configuring(ServerProvisioning { needs_authorization_check: true, ..renewal.clone() });
+    let foreseen = ServerProvisioning { is_expected_to_stay_out: true, ..renewal.clone() };
     let forced =
         || RecordEvent::Requested(ReprovisionRequest { is_forced: true, ..ReprovisionRequest::default() });
     let sent_to_wait = || RecordEvent::Reprovisioning(foreseen.clone());
     let shutdown = ReprovisionRequest { expects_shutdown: true, ..ReprovisionRequest::default() };
-    let says =
-        |says| RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: at(START), login: 1 });
+    let says = |says| {
+        RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: at(START), client_identity: 1 })
+    };
     let (allows, refuses) = (|| says(AuthorizationAnswer::Allows), || says(AuthorizationAnswer::Refuses));
     let lost = || RecordEvent::Lost(RecordFailure::no_answer());
     let stuck = || RecordEvent::Returned(RecordFailure::other("deferred"));
     let withheld = RecordEvent::Withheld(ReplyDiff::of(&[wrong_broker()]));
-    let corrected = RecordEvent::LossExplained(LossInsight::Corrected(at(START).millis()));
+    let corrected = RecordEvent::LossExplained(LossCause::Corrected(at(START).millis()));
 
     for (events, expected) in [
         (vec![reprovisioned(), lost()], true),
@@ -335,7 +336,7 @@ fn failure_begins_and_ends_with_the_server_itself() {
         (vec![reprovisioned(), unchecked(), Configured, lost()], true),
         (vec![reprovisioned(), unchecked(), Configured, lost(), corrected], true),
         (vec![reprovisioned(), unchecked(), Configured, lost(), Answered], false),
-        (vec![configuring(ServerChange::default()), Configured, lost()], false),
+        (vec![configuring(ServerProvisioning::default()), Configured, lost()], false),
         (vec![Expired], false),
         (vec![forced(), reprovisioned(), unchecked(), Configured, lost()], true),
         (vec![forced(), reprovisioned(), configuring(foreseen.clone()), Configured, lost()], false),
@@ -367,15 +368,16 @@ fn failure_begins_and_ends_with_the_server_itself() {
 #[test]
 fn only_uncorrected_losses_of_earlier_releases_count() {
     let refusal = r#""answer": {"says": "refuses", "at": 9, "login": 1}"#;
-    for (fields, insight, expected) in [
+    for (fields, loss_cause, expected) in [
         (r#""phase": "lost""#.to_owned(), "null", Some(UnixMillis(7000))),
         (r#""phase": "returned", "called_back": true"#.to_owned(), "null", Some(UnixMillis(7000))),
         (r#""phase": "lost""#.to_owned(), r#"{"corrected": 8000}"#, None),
         (r#""phase": "absent", "failure_kind": "retired""#.to_owned(), "null", None),
         (format!(r#""phase": "serving", {refusal}"#), "null", None),
     ] {
-        let stored =
-            format!(r#"{{{fields}, "since": 7000, "change": {{"is_renewal": true, "insight": {insight}}}}}"#);
+        let stored = format!(
+            r#"{{{fields}, "since": 7000, "change": {{"is_renewal": true, "insight": {loss_cause}}}}}"#
+        );
         assert_eq!(serde_json::from_str::<ServerRecord>(&stored).unwrap().failed_at(), expected, "{stored}");
     }
 }

@@ -1,7 +1,7 @@
 //! How long `reprovision --force` applies to a renewal.
 
 use super::*;
-use crate::servers::record::{ReprovisionRequest, ServerChange};
+use crate::servers::record::{ReprovisionRequest, ServerProvisioning};
 
 #[test]
 fn force_counts_as_of_the_start_of_the_renewal() {
@@ -24,14 +24,15 @@ fn force_counts_as_of_the_start_of_the_renewal() {
             assert_eq!(status(), None, "{case}");
 
             let started = at(START - started).millis();
-            let change = ServerChange { started, is_renewal: true, ..ServerChange::default() };
-            apply(RecordEvent::Reprovisioning(change.clone()));
+            let provisioning =
+                ServerProvisioning { started, is_renewal: true, ..ServerProvisioning::default() };
+            apply(RecordEvent::Reprovisioning(provisioning.clone()));
             let renewal = status().unwrap();
             assert!(renewal.is_emergency, "{case}");
             assert_eq!((renewal.is_forced, renewal.may_shut_down), (is_forced, is_forced), "{case}");
             assert_eq!(tracker.renewal.should_keep_waiting(&host, &expiring), !is_forced, "{case}");
 
-            apply(RecordEvent::Configuring(change, Box::default(), None));
+            apply(RecordEvent::Configuring(provisioning, Box::default(), None));
             assert_eq!(status().unwrap().is_forced, is_forced, "{case}, after the request was met");
         });
     }

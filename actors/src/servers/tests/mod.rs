@@ -59,7 +59,7 @@ fn credential(issued: i64) -> ServerCredential {
     ServerCredential {
         issued: at(issued),
         expires: Some(at(issued + YEAR)),
-        provisioning_expires: Some(UnixSeconds::END),
+        provisioning_jwt_expires: Some(UnixSeconds::END),
         ..ServerCredential::default()
     }
 }
@@ -166,7 +166,7 @@ impl SimulatedTracker {
         self.tracker().store.apply(
             &mut self.tracker().store.lock_mut(),
             host,
-            RecordEvent::Discovered(credential),
+            RecordEvent::OtherTokenShown(credential),
         );
     }
 
@@ -339,7 +339,7 @@ impl RunningServers for SimulatedTracker {
         Box::pin(async { Ok(true) })
     }
 
-    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+    fn ping_in_provisioning_mode<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
         let answer = PingResult::Answered { route: ServerRoute::default(), token: None };
         Box::pin(std::future::ready(if self.world().waiting.contains(host) {
             answer
@@ -348,7 +348,10 @@ impl RunningServers for SimulatedTracker {
         }))
     }
 
-    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
+    fn shut_down_in_provisioning_mode<'a>(
+        &'a self,
+        _: &'a Identity,
+    ) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -70,12 +70,15 @@ impl RunningServers for SimulatedNetwork {
         self.site.reprovision(host, route)
     }
 
-    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
-        self.site.ping_waiting(host)
+    fn ping_in_provisioning_mode<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        self.site.ping_in_provisioning_mode(host)
     }
 
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
-        self.site.shut_down_waiting(host)
+    fn shut_down_in_provisioning_mode<'a>(
+        &'a self,
+        host: &'a Identity,
+    ) -> BoxFuture<'a, Result<(), ServerRequestError>> {
+        self.site.shut_down_in_provisioning_mode(host)
     }
 
     fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {

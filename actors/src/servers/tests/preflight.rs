@@ -22,7 +22,7 @@ impl PreflightPort for Predictions {
         Box::pin(async { RouteNote::default() })
     }
 
-    fn edition(&self) -> BoxFuture<'_, String> {
+    fn refresh_inputs_version(&self) -> BoxFuture<'_, String> {
         Box::pin(async { self.0.world().table.clone() })
     }
 
@@ -321,7 +321,7 @@ fn absent_server_that_answers_holds_its_reply() {
         let site = SimulatedTracker::renewing(1);
         let store = &site.tracker().store;
         let state = &mut *store.lock_mut();
-        store.apply(state, &host(0), RecordEvent::Silent);
+        store.apply(state, &host(0), RecordEvent::WentAbsent);
 
         assert!(state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), None));
     });

@@ -69,7 +69,7 @@ async fn write_back_respects_removal() {
     let site = reconnected();
     let store = &site.tracker().store;
 
-    store.compare(&[].into());
+    store.queue_missing_keys(&[].into());
     store.note_reread(&host(2), 0, 9, b"");
 
     assert!(!is_listed(&site, 2));
@@ -81,7 +81,7 @@ async fn lost_record_is_written_back() {
     let site = reconnected();
     let store = &site.tracker().store;
 
-    store.compare(&[].into());
+    store.queue_missing_keys(&[].into());
     store.note_reread(&host(2), 0, 0, b"");
 
     assert!(store.lock().records.unwritten().contains(&host(2)));
@@ -98,7 +98,7 @@ async fn record_that_overtakes_our_removal_is_read_again() {
 
     store.lock_mut().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
     store.lock_mut().mark_written(&host(1));
-    assert_eq!(store.lock().bucket.doubted().get(&host(1)), Some(&7));
+    assert_eq!(store.lock().bucket.to_reread().get(&host(1)), Some(&7));
 
     store.note_reread(&host(1), 7, 7, &record());
     assert!(is_listed(&site, 1));

@@ -8,7 +8,7 @@ use crate::model::{OwnCredential, PartChange};
 use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::rollback::Rollback;
 use crate::servers::failure::RecordFailure;
-use crate::servers::record::ServerChange;
+use crate::servers::record::ServerProvisioning;
 
 /// What the screens say about one server.
 #[derive(Debug, PartialEq)]
@@ -126,7 +126,7 @@ fn obstacles_of_the_preflight_check() {
 #[test]
 fn obstacles_of_dates() {
     let jwt = Some(PreflightReason::ProvisioningJwt);
-    let jwt_ends = |end: Option<i64>| with_credential(move |old| old.provisioning_expires = end.map(at));
+    let jwt_ends = |end: Option<i64>| with_credential(move |old| old.provisioning_jwt_expires = end.map(at));
 
     check(&blocked("provisioning_jwt", jwt, "refused", true), jwt_ends(Some(START + 60)));
     check(&blocked("provisioning_jwt", jwt, "planned", false), jwt_ends(Some(START + DAY)));
@@ -155,17 +155,20 @@ fn obstacles_of_dates() {
 #[test]
 fn obstacles_of_the_last_attempt() {
     use PreflightReason::{CallRefused, WouldRefuse};
-    let renewal =
-        || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
+    let renewal = || ServerProvisioning {
+        is_renewal: true,
+        revision: "4f2a".to_owned(),
+        ..ServerProvisioning::default()
+    };
 
     check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
-        site.tracker().store.lock_mut().records.check_as(1);
+        site.tracker().store.lock_mut().records.set_client_identity(1);
         site.happens(
             name,
             RecordEvent::AuthorizationChecked(AuthorizationResult {
                 says: AuthorizationAnswer::Refuses,
                 at: at(START),
-                login: 1,
+                client_identity: 1,
             }),
         );
     });
@@ -192,7 +195,7 @@ fn obstacles_of_the_last_attempt() {
     });
     check(&blocked("", None, "planned", false), |site, name| {
         site.knows(name, credential(START - 2 * YEAR));
-        site.happens(name, RecordEvent::Silent);
+        site.happens(name, RecordEvent::WentAbsent);
     });
 }
 
