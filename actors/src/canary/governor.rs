@@ -8,11 +8,6 @@
 //! the next second, which carry the instance's name instead of a server's. Far below the limit, it takes them
 //! regardless of what other instances do meanwhile, and works out from their sequence numbers whether it may use
 //! them. A slot is only used if fewer slots than the revision's limit were in use when it was taken.
-//!
-//! A *request* is an attempt that waits in `state.queue` for a slot. A revision's *clearance* says how many slots it
-//! may use, or that it is paused or may send one probe. A request is *cleared* if its revision's clearance allows one
-//! more slot. To *count* is to read the governor's usage: the number of slots in use (`messages`), and the sequence
-//! number of the latest one (`last_seq`).
 
 use std::collections::BTreeMap;
 
@@ -22,7 +17,7 @@ use super::CanaryRollout;
 use crate::broker::{GovernorError, GovernorUsage};
 use crate::canary::governor_state::{BLOCK, TakenSlot};
 use crate::canary::limit::Clearance;
-use crate::canary::queue::ClearedRequest;
+use crate::canary::queue::GrantableRequest;
 use crate::servers::state::TrackerState;
 use crate::servers::store::bucket::SharedStore;
 
@@ -47,8 +42,7 @@ impl CanaryRollout {
     /// How many unconfirmed servers each revision with waiting attempts may have. Empty while this instance's copy of
     /// the bucket is not current, because it might miss a pause.
     fn shared_clearances(&self) -> BTreeMap<String, Clearance> {
-        let is_current = self.store.lock().is_current();
-        // Besides returning the clearances, this restarts the waiting attempts whose configuration may be outdated.
+        let is_current = self.store.lock().has_current_shared_state();
         if is_current { self.refresh_outdated_requests() } else { BTreeMap::new() }
     }
 
@@ -59,7 +53,7 @@ impl CanaryRollout {
         while let Some(slot) = state.governor.next_spare() {
             // `ahead` is the most slots that can have been in use when this one was taken.
             let used = slot.ahead.max(state.records.slots().len());
-            let Some(cleared) = state.next_request(clearances, used) else { break };
+            let Some(cleared) = state.take_next_grantable(clearances, used) else { break };
 
             state.governor.spare.pop_front();
             self.grant_slot(state, cleared, slot.number);
@@ -79,11 +73,11 @@ impl CanaryRollout {
     fn needs_count(&self, clearances: &BTreeMap<String, Clearance>) -> bool {
         let state = &mut *self.store.lock_mut();
         let held = state.records.slots().len();
-        // This makes a count due once no record holds a slot any more, to find orphans: slots that no record names.
-        state.governor.was_busy |= held > 0;
+        // This makes a count due once no record holds a slot any more, to find orphans.
+        state.governor.has_seen_held_slots |= held > 0;
 
         // If the records alone reach the limit, the governor can't permit more.
-        let is_slot_wanted = state.first_cleared(clearances, held).is_some();
+        let is_slot_wanted = state.first_grantable(clearances, held).is_some();
         let needs_block = is_slot_wanted && state.governor.spare.is_empty();
         needs_block || state.bucket.has_governor_error() || state.governor.is_count_due(held)
     }
@@ -105,7 +99,7 @@ impl CanaryRollout {
         let mut clearances = self.shared_clearances();
         self.grant_spare_slots(&mut clearances);
 
-        let requests = self.take_cleared(&mut clearances, used);
+        let requests = self.take_grantable(&mut clearances, used);
         // A probe during a pause has no limit. It counts as 0 here, so that its block has no spare slots.
         let Some(limit) = requests.iter().map(|cleared| cleared.limit.unwrap_or(0)).min() else {
             return Ok(());
@@ -125,9 +119,8 @@ impl CanaryRollout {
         let results = join_all((0..size).zip(usage.last_seq..).map(take)).await;
 
         let slots = results.iter().map(|result| match result {
-            // `ahead` becomes `used`, plus all slots that anybody has taken between the count and this one.
             Ok(Some(number)) => Some(TakenSlot::new(*number, used, usage.last_seq)),
-            // `Ok(None)`: the governor is full, or its latest slot was not the expected one.
+            // The governor is full, its latest slot was not the expected one, or the request has failed.
             Ok(None) | Err(_) => None,
         });
         self.distribute(requests, slots);
@@ -140,10 +133,14 @@ impl CanaryRollout {
     }
 
     /// Takes the requests for one block from the queue, given that `used` slots are taken already.
-    fn take_cleared(&self, clearances: &mut BTreeMap<String, Clearance>, used: usize) -> Vec<ClearedRequest> {
+    fn take_grantable(
+        &self,
+        clearances: &mut BTreeMap<String, Clearance>,
+        used: usize,
+    ) -> Vec<GrantableRequest> {
         let mut requests = Vec::new();
         while requests.len() < BLOCK {
-            let next = self.store.lock_mut().next_request(clearances, used + requests.len());
+            let next = self.store.lock_mut().take_next_grantable(clearances, used + requests.len());
             let Some(cleared) = next else { break };
             requests.push(cleared);
         }
@@ -151,7 +148,11 @@ impl CanaryRollout {
     }
 
     /// Gives each request the slot that was taken for it, and keeps the other slots as spare ones.
-    fn distribute(&self, requests: Vec<ClearedRequest>, mut slots: impl Iterator<Item = Option<TakenSlot>>) {
+    fn distribute(
+        &self,
+        requests: Vec<GrantableRequest>,
+        mut slots: impl Iterator<Item = Option<TakenSlot>>,
+    ) {
         let state = &mut *self.store.lock_mut();
         let mut refused = Vec::new();
 

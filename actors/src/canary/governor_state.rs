@@ -67,7 +67,7 @@ pub(crate) struct GovernorState {
     /// Since when the governor has had more slots than the records name, and its highest slot number then.
     surplus: Option<(Instant, u64)>,
     /// Servers have held slots since the last count that found none. Their instances may have left orphans behind.
-    pub was_busy: bool,
+    pub has_seen_held_slots: bool,
     /// The number that follows that of the last slot that `sweep` has queued for freeing.
     swept_until: u64,
     /// Slots that this instance has taken, and not yet granted to an attempt.
@@ -101,7 +101,7 @@ impl GovernorState {
     /// Whether to count the slots although no attempt needs one: at startup, and while there may be orphans. `held`
     /// is the number of slots that records name.
     pub(crate) fn is_count_due(&self, held: usize) -> bool {
-        let may_have_orphans = self.used > held || (self.was_busy && held == 0);
+        let may_have_orphans = self.used > held || (self.has_seen_held_slots && held == 0);
         self.counted_at.is_none_or(|at| may_have_orphans && at.elapsed() >= COUNT_EVERY)
     }
 
@@ -117,12 +117,11 @@ impl GovernorState {
 
     /// Stores a count of the governor's slots, and queues orphans for freeing, whichever instance took them.
     ///
-    /// `usage` has the number of slots in use (`messages`), and the numbers of the oldest and the latest.
-    /// `has_all_records` means that the shared bucket has been read; until then, no slot counts as an orphan.
+    /// Until the shared bucket has been read, no slot counts as an orphan.
     pub(crate) fn note_count(&mut self, usage: &GovernorUsage, records: &RecordTable, has_all_records: bool) {
         self.used = usage.messages.saturating_sub(self.spare.len());
         self.counted_at = Some(Instant::now());
-        self.was_busy = records.slots().len() > 0;
+        self.has_seen_held_slots = records.slots().len() > 0;
 
         // A surplus over the records may be slots whose records are still on their way. So only the slots
         // that existed when it began are swept, and only if it lasts for `ORPHANED_AFTER`.

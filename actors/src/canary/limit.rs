@@ -22,10 +22,6 @@
 //!
 //! For example, five confirmations raise the limit to 20, and 20 more raise it to 100. With `pause_at` of 10%,
 //! two lost servers among the first ten results pause provisioning.
-//!
-//! A *change* is one provisioning of a server, and its result is under way, confirmed or lost. `ChangeResults` is a
-//! sliding window with at most one result for each server, ordered by when the changes began. It keeps the latest 200
-//! finished results, and all that are under way. A result's `at` is the time at which it got its outcome.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -35,8 +31,8 @@ use quartermaster_common::text::counted;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use crate::servers::record::ServerChange;
-use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use crate::servers::record::ServerProvisioning;
+use crate::servers::results::{ProvisioningOutcome, ProvisioningResult, ProvisioningResults};
 use crate::servers::settings::CanarySettings;
 use crate::servers::time::UnixMillis;
 
@@ -71,11 +67,12 @@ fn common_prefix(one: &Identity, other: &Identity) -> usize {
 #[derive(Debug)]
 pub(crate) struct CanaryLimit {
     revision: String,
-    results: ChangeResults,
+    results: ProvisioningResults,
     /// The new servers that were recently confirmed, by time. There may be more of them than `results` keeps.
     confirmations: BTreeSet<(UnixMillis, Identity)>,
-    /// These are kept apart from `results`, from which the confirmations of other servers would push them.
-    lost_with_untried_brokers: BTreeMap<Identity, ChangeResult>,
+    /// These losses are kept apart from `results`, because the confirmations of other servers would push them out of
+    /// that window.
+    lost_with_untried_brokers: BTreeMap<Identity, ProvisioningResult>,
     /// The revision has worked for enough servers to get probes during a pause.
     pub is_proven: bool,
 }
@@ -100,12 +97,12 @@ struct Tally {
 impl CanaryLimit {
     fn tally(&self, now: UnixMillis, settings: &CanarySettings) -> Tally {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
-        let times = confirmed.clone().map(|result| result.at.since(result.change.started));
-        // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
-        // all open changes count as slow.
+        let times = confirmed.clone().map(|result| result.at.since(result.provisioning.started));
+        // A server that turned up after it was lost says nothing about the usual time. Until a time is known, all open
+        // provisionings count as slow.
         let slowest = times.filter(|took| *took <= settings.confirm_within).max();
-        let is_slow = |result: &&ChangeResult| {
-            result.is_under_way() && Some(now.since(result.change.started)) > slowest
+        let is_slow = |result: &&ProvisioningResult| {
+            result.is_under_way() && Some(now.since(result.provisioning.started)) > slowest
         };
 
         Tally {
@@ -127,7 +124,7 @@ impl CanaryLimit {
         let is_in_doubt =
             settings.is_too_many(lost + slow, confirmed.max(recent.clone().count()) + lost + slow);
         let first_doubt = self.results.values().find(|result| result.is_lost() || result.is_under_way());
-        let until = first_doubt.filter(|_| is_in_doubt).map(|result| result.change.started);
+        let until = first_doubt.filter(|_| is_in_doubt).map(|result| result.provisioning.started);
 
         let evidence = recent.filter(|at| until.is_none_or(|until| *at <= until)).count();
         (evidence * SLOTS_PER_CONFIRMATION).max(settings.initial_limit).min(settings.max_unconfirmed)
@@ -137,7 +134,7 @@ impl CanaryLimit {
     fn advance(&mut self, now: UnixMillis, settings: &CanarySettings) {
         // After `canary` confirmed probes in a row, the losses before them no longer count.
         if let Some(from) =
-            self.results.latest_streak(settings.initial_limit, |result| result.change.is_probe)
+            self.results.latest_streak(settings.initial_limit, |result| result.provisioning.is_probe)
         {
             self.start_over(from);
         }
@@ -145,18 +142,17 @@ impl CanaryLimit {
 
         if !self.is_proven {
             let Tally { confirmed, lost, slow } = self.tally(now, settings);
-            // `is_too_many(bad, all)`: at least two results are bad, and more than the share `pause_at`.
             let is_in_doubt = settings.is_too_many(lost + slow, confirmed + lost + slow);
             self.is_proven = confirmed + lost >= PROVEN_AFTER && !is_in_doubt;
         }
     }
 
-    /// Disregards the finished changes that began before `from`, and the confirmations until then. Does nothing if they
-    /// are disregarded already, so every `advance` may repeat the call.
+    /// Disregards the finished provisionings that began before `from`, and the confirmations until then. Does nothing
+    /// if they are disregarded already, so every `advance` may repeat the call.
     fn start_over(&mut self, from: UnixMillis) {
         if self.results.start_over(from) {
             self.drop_confirmations_before(from);
-            self.lost_with_untried_brokers.retain(|_, loss| loss.change.started >= from);
+            self.lost_with_untried_brokers.retain(|_, loss| loss.provisioning.started >= from);
         }
     }
 
@@ -206,7 +202,7 @@ impl CanaryLimit {
     /// When the next probe may begin: at once after a success, and with exponential backoff after failures. `None`
     /// while a probe is in progress.
     fn next_probe(&self, settings: &CanarySettings) -> Option<UnixMillis> {
-        let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
+        let probes = self.results.values().rev().take_while(|result| result.provisioning.is_probe);
         match probes.clone().next() {
             Some(last) if last.is_under_way() => return None,
             Some(last) if last.is_confirmed() => return Some(last.at),
@@ -236,7 +232,7 @@ impl CanaryLimit {
         let older =
             self.lost_with_untried_brokers.iter().filter(|(host, _)| self.results.get(host).is_none());
         self.results.iter().rev().chain(older).filter_map(|(host, result)| match &result.outcome {
-            ChangeOutcome::Lost(why) => Some((host, why.as_str())),
+            ProvisioningOutcome::Lost(why) => Some((host, why.as_str())),
             _ => None,
         })
     }
@@ -278,10 +274,10 @@ impl CanaryLimit {
                 "The fault seems to be with those machines"
             };
             let wait = rounded(settings.confirm_within);
-            let good_ones_end =
+            let successes_end =
                 counted(settings.initial_limit, "success in a row ends", "successes in a row end");
             format!(
-                "{explanation}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
+                "{explanation}, so provisioning is retried after {wait}, one server at a time; {successes_end} \
                 the pause"
             )
         } else {
@@ -296,10 +292,10 @@ pub(crate) struct CanaryLimits {
     settings: CanarySettings,
     /// Ordered by use, with the latest revision at the back.
     all: VecDeque<CanaryLimit>,
-    /// When the newest change began.
+    /// When the newest provisioning began.
     newest: UnixMillis,
     /// When an operator last ran `resume`.
-    resumed: UnixMillis,
+    resumed_at: UnixMillis,
 }
 
 impl CanaryLimits {
@@ -319,7 +315,7 @@ impl CanaryLimits {
     /// Whether any revision counts this server as lost.
     pub(crate) fn counts_loss(&self, host: &Identity) -> bool {
         self.all.iter().any(|canary| {
-            canary.results.get(host).is_some_and(ChangeResult::is_lost)
+            canary.results.get(host).is_some_and(ProvisioningResult::is_lost)
                 || canary.lost_with_untried_brokers.contains_key(host)
         })
     }
@@ -328,7 +324,7 @@ impl CanaryLimits {
     pub(crate) fn note_tried_brokers(&mut self, are_tried: impl Fn(u64) -> bool) {
         for canary in &mut self.all {
             let losses = &mut canary.lost_with_untried_brokers;
-            losses.retain(|_, loss| loss.change.brokers.is_some_and(|brokers| !are_tried(brokers)));
+            losses.retain(|_, loss| loss.provisioning.brokers.is_some_and(|brokers| !are_tried(brokers)));
         }
     }
 
@@ -352,8 +348,8 @@ impl CanaryLimits {
     }
 
     fn new_canary_limit(&self, revision: &str) -> CanaryLimit {
-        let mut results = ChangeResults::default();
-        results.start_over(self.resumed);
+        let mut results = ProvisioningResults::default();
+        results.start_over(self.resumed_at);
 
         CanaryLimit {
             revision: revision.to_owned(),
@@ -364,25 +360,25 @@ impl CanaryLimits {
         }
     }
 
-    /// Registers the revision of a change. Changes may arrive in any order, and the revision of the newest one is the
-    /// latest.
-    pub(crate) fn note(&mut self, change: &ServerChange) {
-        if change.started >= self.newest {
-            self.newest = change.started;
-            self.set_latest(&change.revision);
-        } else if self.get(&change.revision).is_none() && self.all.len() < MAX_REVISIONS {
-            // An older change must not make its revision the latest, so the new entry moves to the front.
-            self.set_latest(&change.revision);
+    /// Registers the revision of a provisioning. Provisionings may arrive in any order, and the revision of the newest
+    /// one is the latest.
+    pub(crate) fn note(&mut self, provisioning: &ServerProvisioning) {
+        if provisioning.started >= self.newest {
+            self.newest = provisioning.started;
+            self.set_latest(&provisioning.revision);
+        } else if self.get(&provisioning.revision).is_none() && self.all.len() < MAX_REVISIONS {
+            // An older provisioning must not make its revision the latest, so the new entry moves to the front.
+            self.set_latest(&provisioning.revision);
             self.all.rotate_right(1);
         }
     }
 
     /// Marks a revision as proven if it has renewed enough servers, even if it has provisioned few new ones.
-    pub(crate) fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
+    pub(crate) fn note_renewals(&mut self, revision: &str, renewals: &ProvisioningResults) {
         let unproven = self.all.iter_mut().rfind(|canary| canary.revision == revision && !canary.is_proven);
         let Some(canary) = unproven else { return };
 
-        let own = renewals.values().filter(|result| result.change.revision == revision);
+        let own = renewals.values().filter(|result| result.provisioning.revision == revision);
         let confirmed = own.clone().filter(|result| result.is_confirmed()).count();
         let lost = own.filter(|result| result.is_lost()).count();
         canary.is_proven = confirmed >= PROVEN_AFTER && !self.settings.is_too_many(lost, confirmed + lost);
@@ -390,9 +386,9 @@ impl CanaryLimits {
 
     /// Sets the result of a server's latest provisioning as a new server.
     ///
-    /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
-    /// how a pause ends when lost servers come back. [`Self::note_tried_brokers`] must follow.
-    pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+    /// Its earlier confirmations still count, but a loss or an open provisioning is withdrawn from every revision. That
+    /// is how a pause ends when lost servers come back. [`Self::note_tried_brokers`] must follow.
+    pub(crate) fn set(&mut self, host: &Identity, result: Option<ProvisioningResult>) {
         let mut was_unconfirmed = false;
         for canary in &mut self.all {
             was_unconfirmed |= canary.lost_with_untried_brokers.remove(host).is_some();
@@ -403,38 +399,39 @@ impl CanaryLimits {
         }
 
         let Some(result) = result else { return };
-        let revision = &result.change.revision;
-        self.note(&result.change);
+        let revision = &result.provisioning.revision;
+        self.note(&result.provisioning);
         let Some(canary) = self.all.iter_mut().rfind(|canary| canary.revision == *revision) else { return };
-        // Each change records whether its revision was proven when it began, so that `is_proven` can be restored from
-        // the records.
-        canary.is_proven |= result.change.is_proven;
+        // Each provisioning records whether its revision was proven when it began, so that `is_proven` can be restored
+        // from the records.
+        canary.is_proven |= result.provisioning.is_proven;
 
         // A record is reported again whenever it changes, but one confirmation must only raise the limit once.
-        let is_known =
-            canary.results.get(host).is_some_and(|old| old.change.started == result.change.started);
-        // A record that is read from storage was never seen unconfirmed. Its `at` is no confirmation if it is long after
-        // the change, but the time when the server became absent or came back.
-        let is_prompt = result.at.since(result.change.started) <= 2 * self.settings.confirm_within;
+        let is_known = canary
+            .results
+            .get(host)
+            .is_some_and(|old| old.provisioning.started == result.provisioning.started);
+        // A record that is read from storage was never seen unconfirmed. Its `at` is no confirmation if it is long
+        // after the provisioning, but the time when the server became absent or came back.
+        let is_prompt = result.at.since(result.provisioning.started) <= 2 * self.settings.confirm_within;
         let is_new_confirmation = result.is_confirmed() && !is_known && (was_unconfirmed || is_prompt);
 
         let at = result.at;
         let loss = (result.is_lost() && !result.is_configuration_blameless).then(|| result.clone());
-        // False if the change began before the latest `start_over`.
-        let is_counted = canary.results.insert(host, result);
-        if is_counted && is_new_confirmation {
+        let is_in_window = canary.results.insert(host, result);
+        if is_in_window && is_new_confirmation {
             canary.confirmations.insert((at, host.clone()));
         }
-        if is_counted && let Some(loss) = loss {
+        if is_in_window && let Some(loss) = loss {
             canary.lost_with_untried_brokers.insert(host.clone(), loss);
         }
     }
 
-    /// Updates all limits for the results so far. `resumed` is when an operator last ran `resume`.
-    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
-        self.resumed = resumed;
+    /// Updates all limits for the results so far. `resumed_at` is when an operator last ran `resume`.
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed_at: UnixMillis) {
+        self.resumed_at = resumed_at;
         for canary in &mut self.all {
-            canary.start_over(resumed);
+            canary.start_over(resumed_at);
             canary.advance(now, &self.settings);
         }
     }

@@ -17,7 +17,7 @@ use crate::servers::time::UnixMillis;
 /// The shortest time that a rescue takes. A server that is back sooner, and was not missed meanwhile, was not locked
 /// out.
 const MIN_RESCUE_TIME: Duration = Duration::from_mins(5);
-/// A server that was last seen this soon after its change began may have crashed on its configuration.
+/// A server that was last seen this soon after its provisioning began may have crashed on its configuration.
 const CRASHES_WITHIN: Duration = Duration::from_mins(2);
 /// The script has rescued such a server by then, even with its longest backoff.
 const RETURNS_WITHIN: Duration = Duration::from_hours(3);
@@ -46,7 +46,7 @@ impl RescueCause {
     }
 }
 
-/// The rescue that has led to a change.
+/// The rescue that has led to a provisioning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerRescue {
     pub cause: RescueCause,
@@ -54,7 +54,8 @@ pub(crate) struct ServerRescue {
     pub is_repetition: bool,
     /// Until the server is in service, it still counts as lost for this revision of the rules or the helper, so that
     /// its return doesn't end a pause of provisioning.
-    pub is_counted: bool,
+    #[serde(rename = "is_counted")]
+    pub still_counts_as_lost: bool,
 }
 
 impl ServerRecord {
@@ -67,22 +68,22 @@ impl ServerRecord {
         }
 
         let was_missed = match (self.phase(), self.failure_kind) {
-            // The server did not answer in time after our change, or this rescue has been noted before.
+            // The server did not answer in time after we configured it, or this rescue has been noted before.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer | RecordFailureKind::Rescued)) => true,
             // If `confirm_within` gives servers a long time to come up, the script can act before we miss the server.
             // Its record then still says `Restarting`, or became `Lost` with the kind `Other` when the server was found
             // in provisioning mode again. In both cases, the length of its silence tells whether it had left.
-            (RecordPhase::Restarting, _) => now.since(self.seen) >= MIN_RESCUE_TIME,
+            (RecordPhase::Restarting, _) => now.since(self.last_seen) >= MIN_RESCUE_TIME,
             (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
-                self.since.since(self.seen) >= MIN_RESCUE_TIME
+                self.phase_since.since(self.last_seen) >= MIN_RESCUE_TIME
             }
             // The server came into service, and has not responded since: for a short time, or for long (`Absent`).
             (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
             _ => false,
         };
-        // Without a change in the record, there is no configuration of ours to blame.
-        if was_missed && self.change.is_some() {
+        // Without a provisioning in the record, there is no configuration of ours to blame.
+        if was_missed && self.provisioning.is_some() {
             return Some(RescueCause::Configuration);
         }
 
@@ -90,19 +91,19 @@ impl ServerRecord {
         has_expired.then_some(RescueCause::Expired)
     }
 
-    /// Whether the server stopped responding right after its change, and has been missing for as long as a rescue
+    /// Whether the server stopped responding right after its provisioning, and has been missing for as long as a rescue
     /// takes.
     fn has_served_briefly(&self, now: UnixMillis) -> bool {
-        let Some(change) = &self.change else { return false };
+        let Some(provisioning) = &self.provisioning else { return false };
 
         let has_expired = self.credential.has_expired(now.seconds());
-        let ended_at_once = self.seen.since(change.started) < CRASHES_WITHIN;
-        let missing_for = now.since(self.seen);
+        let ended_at_once = self.last_seen.since(provisioning.started) < CRASHES_WITHIN;
+        let missing_for = now.since(self.last_seen);
         ended_at_once && !has_expired && (MIN_RESCUE_TIME..RETURNS_WITHIN).contains(&missing_for)
     }
 
-    /// The rescue that has led to the server's latest change.
+    /// The rescue that has led to the server's latest provisioning.
     pub(crate) fn rescue(&self) -> Option<ServerRescue> {
-        self.change.as_ref()?.rescue
+        self.provisioning.as_ref()?.rescue
     }
 }

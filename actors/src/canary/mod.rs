@@ -13,8 +13,6 @@
 //!
 //! In a cluster, slots come from a shared Choria governor (`governor.rs`). Other instances derive their limits from
 //! the records, so an attempt only continues once its record is in the shared bucket, unless the limit is disabled.
-//!
-//! *Orders* are the operators' pause and last `resume`, which all instances share.
 
 mod governor;
 pub(crate) mod governor_state;
@@ -35,9 +33,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::canary::limit::{CanaryPause, Clearance};
 use crate::canary::lockout::RescueCause;
-use crate::canary::queue::{ClearedRequest, SlotRequest};
+use crate::canary::queue::{GrantableRequest, SlotRequest};
 use crate::servers::record::{
-    CanarySlot, PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord,
+    CanarySlot, PlannedChange, RecordEvent, RecordPhase, ServerProvisioning, ServerRecord,
 };
 use crate::servers::replication::SharedPart;
 use crate::servers::running::PingResult;
@@ -73,8 +71,7 @@ impl CanaryRollout {
     /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::attempt_ended` must be
     /// called when the attempt ends, to update the record with its outcome.
     pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
-        // `note_arrival` returns whether we have reprovisioned the server. Such a server is out of service, so a pause
-        // doesn't end its wait, and only the loss of leadership does.
+        // A reprovisioned server is out of service, so a pause doesn't end its wait. Only the loss of leadership does.
         let is_reprovisioned = self.store.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
@@ -90,8 +87,8 @@ impl CanaryRollout {
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
         let state = &mut *self.store.lock_mut();
-        // `serves_as` is the name that the new configuration gives the server. If the server was reprovisioned under
-        // that name, its record is there, and has to move to the name that it has in provisioning mode.
+        // If the server was reprovisioned under the name that the new configuration gives it, its record is there, and
+        // has to move to the name that it has in provisioning mode.
         if let Some(running) = &planned.serves_as {
             self.store.move_record(state, running, host);
         }
@@ -103,7 +100,6 @@ impl CanaryRollout {
         let record = state.records.get(host);
         // `grant` compares this time with the record, to notice if another instance configures the server meanwhile.
         let issued = record.map(|record| record.credential.issued);
-        // The slot that the server still holds from an earlier attempt, if it may be used for this revision.
         let slot = record.and_then(|record| record.slot_for(&planned.revision));
         let is_renewal = record.is_some_and(ServerRecord::is_in_renewal);
         let needs_slot = self.settings.canary.is_enabled() && slot.is_none() && !is_renewal;
@@ -120,7 +116,6 @@ impl CanaryRollout {
         if needs_slot {
             state.wait_for_slot(request);
         } else {
-            // `false`: this is no probe.
             self.grant(state, request, slot, false);
         }
         grant
@@ -146,7 +141,7 @@ impl CanaryRollout {
         let has_waited_long = began.elapsed() > self.settings.canary.confirm_within / 4;
         match &self.settings.servers {
             Some(servers) if has_waited_long => {
-                !matches!(servers.ping_waiting(host).await, PingResult::Silent)
+                !matches!(servers.ping_in_provisioning_mode(host).await, PingResult::Silent)
             }
             _ => true,
         }
@@ -154,9 +149,8 @@ impl CanaryRollout {
 
     /// Lets a provisioning attempt continue, and moves its server's record to `Configuring`.
     ///
-    /// The record gets a `ServerChange`, which describes this provisioning or renewal, so that every instance can count
-    /// its result. `slot` is `None` if the server needs none. If the request is dropped without an answer on `granted`,
-    /// the attempt starts over.
+    /// The record describes this provisioning or renewal, so that every instance can count its result. `slot` is `None`
+    /// if the server needs none. If the request is dropped without an answer on `granted`, the attempt starts over.
     fn grant(
         &self,
         state: &mut TrackerState,
@@ -193,8 +187,7 @@ impl CanaryRollout {
         let is_unpredictable =
             known.is_some_and(|known| state.subject(&host, known, self.store.now_ms()).is_unpredictable());
 
-        // A rescued server was locked out, and its rescue script has returned it to provisioning mode. Causes other
-        // than expiry were reported when they were recorded as failures.
+        // Rescues with other causes than expiry were reported when they were recorded as failures.
         if planned.rescue.is_some_and(|rescue| rescue.cause == RescueCause::Expired) {
             self.report_rescue(&host, RescueCause::Expired);
         }
@@ -202,24 +195,23 @@ impl CanaryRollout {
         // A renewal starts with its reprovision request. After a rescue, that renewal has failed and a new one
         // starts.
         let continues_renewal = is_renewal && planned.rescue.is_none();
-        // The change that the reprovision request began.
         let reprovision =
-            if continues_renewal { known.and_then(|known| known.change.as_ref()) } else { None };
-        // Whether the server can be sent an authorization check. `checks_as` is `None` if those are off or suspended.
+            if continues_renewal { known.and_then(|known| known.provisioning.as_ref()) } else { None };
         let can_be_checked = planned.accepts_checks
             && planned.snapshot.is_some()
-            && state.records.authorization_checks.checks_as().is_some();
-        let change = ServerChange {
+            && state.records.authorization_checks.active_client_identity().is_some();
+        let provisioning = ServerProvisioning {
             diff: planned.diff.take(),
-            // The renewal only succeeds once the server accepts an authorization check, or that times out.
-            needs_check: is_renewal && can_be_checked && planned.rollback.is_none() && !planned.is_handover,
-            // In a handover, `--force` takes the server out of our reach, so it is not expected back.
-            is_foreseen: planned.is_handover,
+            needs_authorization_check: is_renewal
+                && can_be_checked
+                && planned.rollback.is_none()
+                && !planned.is_handover,
+            // `--force` takes the server out of our reach, so it is not expected back.
+            is_expected_to_stay_out: planned.is_handover,
             started: reprovision.map_or_else(|| self.store.now_ms(), |reprovision| reprovision.started),
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
-            // The revision has worked for enough servers to get probes during a pause.
             is_proven: state
                 .records
                 .canary_limits()
@@ -227,10 +219,9 @@ impl CanaryRollout {
                 .is_some_and(|canary_limit| canary_limit.is_proven),
             revision: planned.revision.clone(),
             rescue: planned.rescue,
-            // For a rollback: the name under which the previous configuration is encrypted.
             rollback_identity: planned.rollback.is_some().then(|| host.clone()),
             brokers: planned.brokers.filter(|_| !planned.placement.is_unmonitored),
-            ..ServerChange::default()
+            ..ServerProvisioning::default()
         };
 
         // The record only stores the configured name if that renames the server.
@@ -247,7 +238,7 @@ impl CanaryRollout {
         if is_renewal && is_unpredictable {
             state.set_unpredictable_returned(true);
         }
-        self.store.apply(state, &host, RecordEvent::Configuring(change, Box::new(planned), slot));
+        self.store.apply(state, &host, RecordEvent::Configuring(provisioning, Box::new(planned), slot));
     }
 
     /// Queues a governor slot for release, because no record is going to hold it.
@@ -286,7 +277,6 @@ impl CanaryRollout {
         }
 
         loop {
-            // Brings the canary limits and slow start up to date with the results so far.
             self.store.lock_mut().advance(self.store.now_ms());
             self.republish_own_pause();
             self.update_automatic_pause();
@@ -356,21 +346,20 @@ impl CanaryRollout {
         let digest = self.store.digest();
         let state = self.store.lock();
         let now = self.store.now_ms();
-        // `false`: as if not paused.
         let pace = state.fleet_state(&digest, false, now).pace;
 
         state.inherited_pause().is_some()
             || !pace.wait_reasons.is_empty()
             || pace.tally.failed() > 0
-            || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
+            || state.records.awaited_records().any(|(_, record)| self.withholds_configuration(&state, record))
             || state.canary_pause(&digest, now).is_some()
     }
 
     /// Ends an automatic pause and clears failed renewals, on all instances. With `ends_pause`, also ends an
     /// operator's pause of the whole cluster.
     pub(crate) async fn resume(&self, ends_pause: bool) -> Result<(), SharedStoreError> {
-        // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
-        let is_ordered = if ends_pause { self.store.order_pause(None) } else { false };
+        // Lifts the cluster's pause in memory. A single instance has none.
+        let is_ordered = if ends_pause { self.store.set_cluster_pause(None) } else { false };
 
         let needs_resume = self.needs_resume();
         if needs_resume {
@@ -403,8 +392,8 @@ impl CanaryRollout {
     /// An operator who has paused provisioning therefore needs a second `resume` to clear failures and an automatic
     /// pause.
     ///
-    /// `is_for_all` means that the command is for all instances. `command` is the time at which it was sent, and
-    /// identifies it. Returns whether anything has changed, and whether that change is stored.
+    /// `command` is the time at which it was sent, and identifies it. Returns whether anything has changed, and whether
+    /// that change is stored.
     pub(crate) async fn handle_resume(
         &self,
         is_for_all: bool,
@@ -428,7 +417,7 @@ impl CanaryRollout {
 
         // No await may come between these two changes, so that other instances get them together.
         if is_for_all {
-            self.store.order_pause(None);
+            self.store.set_cluster_pause(None);
         }
         self.store.lock_mut().change_orders(|orders| orders.note_end_of_pause(command, self.store.now_ms()));
 
@@ -466,16 +455,15 @@ impl CanaryRollout {
         // Each grant takes one more slot. The numbers of slots only matter in a governor.
         for (used, number) in (held..).zip(1..) {
             let state = &mut *self.store.lock_mut();
-            let Some(cleared) = state.next_request(&mut clearances, used) else { return };
+            let Some(cleared) = state.take_next_grantable(&mut clearances, used) else { return };
             self.grant_slot(state, cleared, number);
         }
     }
 
     /// Grants the slot with this number to a request that the canary limit has let through.
-    fn grant_slot(&self, state: &mut TrackerState, cleared: ClearedRequest, number: u64) {
+    fn grant_slot(&self, state: &mut TrackerState, cleared: GrantableRequest, number: u64) {
         // A request that is let through during a pause has no limit.
         let is_probe = cleared.limit.is_none();
-        // `resumes` is only stored because earlier releases require it.
         self.grant(state, cleared.request, Some(CanarySlot { number, resumes: 0 }), is_probe);
     }
 

@@ -10,11 +10,7 @@
 //! pause. It is *refreshed* instead: the request is dropped, so that its attempt starts over and runs the helper
 //! again.
 //!
-//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
-//! the helper adds to it. A *probe* is a single server that tests whether a pause can end.
-//!
-//! A revision's clearance is `Open(limit)` if that many servers may be unconfirmed, `Paused`, or `Probe` if it is
-//! paused but one probe may go. A pause typically ends like this:
+//! A pause typically ends like this:
 //!
 //! 1. While the clearance is `Paused`, all waiting requests become outdated, and one is refreshed at intervals.
 //! 2. The clearance becomes `Probe`. The refreshed attempt returns with a new request, which is granted as the probe.
@@ -57,7 +53,7 @@ pub(crate) struct SlotRequest {
 }
 
 /// A request that the canary limit of its revision allows.
-pub(crate) struct ClearedRequest {
+pub(crate) struct GrantableRequest {
     pub request: SlotRequest,
     /// How many servers may be unconfirmed. `None` for a probe.
     pub limit: Option<usize>,
@@ -110,7 +106,7 @@ impl SlotQueue {
 impl TrackerState {
     /// The position and the limit of the first request that may be granted while `used` slots are taken. A probe has no
     /// limit.
-    pub(crate) fn first_cleared(
+    pub(crate) fn first_grantable(
         &self,
         clearances: &BTreeMap<String, Clearance>,
         used: usize,
@@ -126,7 +122,7 @@ impl TrackerState {
                 Clearance::Paused => return None,
                 Clearance::Probe => return Some((position, None)),
                 Clearance::Open(_) if planned.placement.is_unmonitored => usize::MAX,
-                Clearance::Open(limit) if self.records.are_untried(planned.brokers) => {
+                Clearance::Open(limit) if self.records.are_brokers_untried(planned.brokers) => {
                     let canary = self.records.canary_limits.get(&planned.revision);
                     let untried =
                         canary.map_or(self.canary.initial_limit, |canary| canary.untried_limit(&self.canary));
@@ -140,23 +136,21 @@ impl TrackerState {
 
     /// Takes the first request that may be granted from the queue. A probe uses up the clearance of its
     /// revision.
-    pub(crate) fn next_request(
+    pub(crate) fn take_next_grantable(
         &mut self,
         clearances: &mut BTreeMap<String, Clearance>,
         used: usize,
-    ) -> Option<ClearedRequest> {
-        let (position, limit) = self.first_cleared(clearances, used)?;
+    ) -> Option<GrantableRequest> {
+        let (position, limit) = self.first_grantable(clearances, used)?;
         let request = self.queue.waiting.remove(position)?;
 
         if limit.is_none() {
             clearances.insert(request.planned.revision.clone(), Clearance::Paused);
         }
-        Some(ClearedRequest { request, limit })
+        Some(GrantableRequest { request, limit })
     }
 
     /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
-    ///
-    /// `is_draining` means that the instance is stopping.
     pub(crate) fn refresh_outdated_requests(
         &mut self,
         digest: &str,
@@ -171,7 +165,6 @@ impl TrackerState {
             None => Clearance::Open(canary.initial_limit),
         };
 
-        // Of the revisions with the present digest, the one that was used last.
         let latest = records.canary_limits.latest(digest);
         let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
         let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);

@@ -27,13 +27,13 @@ use crate::snapshot::SealedSnapshot;
 /// How long a configuration is withheld. The cause may lie elsewhere, and be repaired without our noticing.
 const WITHHELD_FOR: Duration = Duration::from_hours(24);
 
-/// The planned configuration is not sent. "Reply" is the released term for the configuration.
+/// The planned configuration is not sent.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "this configuration has locked the server out twice, and the rescue script had to recover it. Correct the \
      rules or the helper or, if the cause was elsewhere, run `quartermaster resume --reason REASON`"
 )]
-pub(crate) struct ReplyWithheld;
+pub(crate) struct ConfigurationWithheld;
 
 impl CanaryRollout {
     /// Finds out whether a server in provisioning mode was rescued. Fails if the planned configuration has already
@@ -42,43 +42,41 @@ impl CanaryRollout {
     /// `differs` says whether two snapshots hold different configurations. That can happen within one revision, if an
     /// operator corrects the server's row in the inventory. If a snapshot is missing, the configuration counts as the
     /// same.
-    ///
-    /// In the result, `is_repetition` says that the server gets the same configuration again. The caller adds the
-    /// result to the planned change, which is stored in the server's record. At the next rescue, `record.rescue()`
-    /// returns it from there.
-    ///
-    /// With `is_counted`, `servers/results.rs` reports the new change as lost until the server is in service, so that
-    /// its return alone doesn't end a pause.
     pub(crate) fn check_for_rescue(
         &self,
         host: &Identity,
         planned: &PlannedChange,
         differs: impl FnOnce(&SealedSnapshot, &SealedSnapshot) -> bool,
-    ) -> Result<Option<ServerRescue>, ReplyWithheld> {
+    ) -> Result<Option<ServerRescue>, ConfigurationWithheld> {
         let Some((cause, record)) = self.note_rescue(host) else { return Ok(None) };
 
-        let has_same_revision = record.change.as_ref().is_some_and(|old| old.revision == planned.revision);
+        let has_same_revision =
+            record.provisioning.as_ref().is_some_and(|old| old.revision == planned.revision);
         // The server was locked out by expired credentials or by another revision, so this revision is not to blame.
         if cause == RescueCause::Expired || !has_same_revision {
-            return Ok(Some(ServerRescue { cause, is_repetition: false, is_counted: false }));
+            return Ok(Some(ServerRescue { cause, is_repetition: false, still_counts_as_lost: false }));
         }
 
         let snapshots = record.snapshot.as_ref().zip(planned.snapshot.as_ref());
         let is_repetition = !snapshots.is_some_and(|(old, new)| differs(old, new));
 
         let state = self.store.lock();
-        if is_repetition && self.withholds_reply(&state, &record) {
-            return Err(ReplyWithheld);
+        if is_repetition && self.withholds_configuration(&state, &record) {
+            return Err(ConfigurationWithheld);
         }
 
         // The rescue keeps counting only while the lockout still counts against a limit: for a new server, the
-        // revision's canary limit (`canary_limit`), and for a renewal, the failure limit. After `resume`, or after successful
-        // probes have ended the pause, earlier losses no longer count.
+        // revision's canary limit, and for a renewal, the failure limit. After `resume`, or after successful probes
+        // have ended the pause, earlier losses no longer count.
         let canary_limit = state.records.canary_limits().get(&planned.revision);
         let is_lost_as_new =
             canary_limit.is_some_and(|canary_limit| canary_limit.lost().any(|(lost, _)| lost == host));
         let is_lost_in_renewal = state.uncleared_failure(&record).is_some();
-        Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
+        Ok(Some(ServerRescue {
+            cause,
+            is_repetition,
+            still_counts_as_lost: is_lost_as_new || is_lost_in_renewal,
+        }))
     }
 
     /// The cause of the server's rescue, if there was one, and its record. A rescue from a configuration is
@@ -105,17 +103,19 @@ impl CanaryRollout {
         self.settings.recorder.host_rescued(host.as_str(), cause.name(), cause.note());
     }
 
-    /// Whether the server must not get its last configuration again, because it was already resent after one rescue
-    /// and has led to another. Always false if the canary rollout is disabled or only warns (`is_enabled`).
-    pub(super) fn withholds_reply(&self, state: &TrackerState, record: &ServerRecord) -> bool {
-        // The server is back in provisioning mode, and `note_rescue` has recorded that as a rescue. `record.rescue()`
-        // is the rescue before that one, which led to the server's last configuration.
+    /// Whether the server must not get its last configuration again, because it was already resent after one rescue and
+    /// has led to another. Always false if the canary rollout is disabled or only warns.
+    pub(super) fn withholds_configuration(&self, state: &TrackerState, record: &ServerRecord) -> bool {
+        // `note_rescue` has recorded the present rescue as a failure. `record.rescue()` is the rescue before it, which
+        // led to the server's last configuration.
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);
 
-        // An operator has run `resume` since the configuration was sent.
-        let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
-        let is_recent = self.store.now_ms().since(record.since) < WITHHELD_FOR;
+        let is_resumed = record
+            .provisioning
+            .as_ref()
+            .is_some_and(|provisioning| provisioning.started < state.orders().resumed_at);
+        let is_recent = self.store.now_ms().since(record.phase_since) < WITHHELD_FOR;
 
         self.settings.canary.is_enabled() && has_failed_twice && is_recent && !is_resumed
     }

@@ -111,7 +111,7 @@ pub(crate) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn restored(settings: &TrackerSettings, store: &ServerStore) -> Self {
+    pub(crate) fn from_journal(settings: &TrackerSettings, store: &ServerStore) -> Self {
         let recent = settings.journal.shutdowns_since(store.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
             recent.into_iter().filter(|shutdown| store.lock().records.get(&shutdown.name).is_none());
