@@ -11,8 +11,6 @@
 //! A check (`AuthorizationCheck`) is a reprovision request with invalid data. Choria authorizes a request before it decodes
 //! the data, so the error shows whether the request is allowed (`AuthorizationAnswer`). Early releases of Choria decode nothing
 //! and would really enter provisioning mode, so a check is only sent if the server's version is known to be safe.
-//!
-//! A record `awaits_check` from the confirmation of its renewal until the first check has a result.
 
 use std::time::Duration;
 
@@ -53,10 +51,8 @@ impl Renewal {
         self.store.lock_mut().records.authorization_checks.open.clear();
 
         loop {
-            // A digest of our client identity. Answers to another identity don't count, so if it has changed,
-            // `check_as` reschedules all checks.
-            let login = authorization_checker.client_identity_digest();
-            self.store.lock_mut().records.check_as(login);
+            let client_identity = authorization_checker.client_identity_digest();
+            self.store.lock_mut().records.set_client_identity(client_identity);
 
             let next = self.next_authorization_check().filter(|_| open.len() < MAX_OPEN);
             let wait = next.as_ref().map_or(POLL, |(_, gap)| gap.saturating_sub(last.elapsed()));
@@ -64,7 +60,7 @@ impl Renewal {
                 && let Some((host, _)) = next
             {
                 self.store.lock_mut().records.authorization_checks.open.insert(host.clone());
-                open.push(self.ask(login, host));
+                open.push(self.ask(client_identity, host));
                 last = Instant::now();
                 continue;
             }
@@ -79,13 +75,13 @@ impl Renewal {
     }
 
     /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection on which at
-    /// least one network is reachable (no `fleet_problem`).
+    /// least one network is reachable.
     fn can_send_checks(&self) -> bool {
-        let is_on = self.store.lock().records.authorization_checks.checks_as().is_some();
+        let is_on = self.store.lock().records.authorization_checks.active_client_identity().is_some();
         is_on
             && self.may_reprovision()
             && self.store.has_fleet_connection()
-            && self.store.fleet_problem().is_none()
+            && self.store.fleet_connection_problem().is_none()
     }
 
     /// Whether checks that no renewal waits for may be sent. Any pause stops those, even an automatic one.
@@ -96,7 +92,8 @@ impl Renewal {
     /// Whether this server may be checked now. Renewal may continue during an automatic pause, and so do the checks
     /// that it waits for.
     fn may_check_server(&self, host: &Identity) -> bool {
-        let is_renewing = self.store.lock().records.get(host).is_some_and(ServerRecord::awaits_check);
+        let is_renewing =
+            self.store.lock().records.get(host).is_some_and(ServerRecord::awaits_authorization_check);
         if is_renewing { self.can_send_checks() } else { self.may_send_routine_checks() }
     }
 
@@ -115,8 +112,8 @@ impl Renewal {
         Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
-    /// Checks one server, and stores its answer or schedules a retry. `login` is a digest of our client identity.
-    async fn ask(&self, login: u64, host: Identity) {
+    /// Checks one server, and stores its answer or schedules a retry.
+    async fn ask(&self, client_identity: u64, host: Identity) {
         let record = self.store.lock().records.get(&host).cloned().unwrap_or_default();
         let says = self.send_authorization_check(&host, &record).await;
 
@@ -124,8 +121,8 @@ impl Renewal {
         let can_send_checks = self.can_send_checks();
         let state = &mut *self.store.lock_mut();
         state.records.authorization_checks.open.remove(&host);
-        // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
-        // it took the check for a real reprovision request, is always recorded.
+        // If the server has changed meanwhile, it already has a new check scheduled. But it is always recorded that a
+        // server took the check for a real reprovision request.
         let has_reprovisioned = says == Ok(AuthorizationAnswer::Obeyed);
         if !has_reprovisioned && !is_still_in_service(state, &host, &record) {
             return;
@@ -134,9 +131,9 @@ impl Renewal {
         let says = match says {
             Ok(says) => says,
             // We can't send checks now, so the check that the renewal waits for stays due instead of timing out.
-            Err(_) if record.awaits_check() && !can_send_checks => return,
+            Err(_) if record.awaits_authorization_check() && !can_send_checks => return,
             Err(delay) => {
-                if record.awaits_check() {
+                if record.awaits_authorization_check() {
                     // The renewal stops waiting for the check, and doesn't count as failed.
                     self.store.apply(state, &host, RecordEvent::CheckTimedOut);
                 }
@@ -151,7 +148,7 @@ impl Renewal {
         self.store.apply(
             state,
             &host,
-            RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: now, login }),
+            RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: now, client_identity }),
         );
         // `Unclear` includes a timeout. One reply may have been lost, so the first such result is retried soon.
         if says == AuthorizationAnswer::Unclear && repeated.is_none() {
@@ -173,7 +170,7 @@ impl Renewal {
         };
         let authorization_check = authorization_check().ok_or(DAY)?;
 
-        // The server's configuration may have renamed it. `ping_owner` ignores former owners of the name.
+        // The server's configuration may have renamed it.
         let running = record.serves_as.as_ref().unwrap_or(host);
         let PingResult::Answered { route, token } = self.fleet_scan.ping_owner(running).await else {
             return Err(RETRY_AFTER);
@@ -214,7 +211,6 @@ impl Renewal {
                 answer.says == AuthorizationAnswer::Allows && now.since(answer.at) < RECENT
             });
             if are_few || !has_accepted {
-                // With `are_few`, the check is urgent, because the caller waits for it.
                 state.request_authorization_check(host, are_few);
             }
         }
@@ -227,10 +223,9 @@ impl Renewal {
     }
 }
 
-/// Whether the server has stayed in service, unchanged, since its record was `asked`.
+/// Whether the server has stayed in service, unchanged, since this copy of its record was made.
 fn is_still_in_service(state: &TrackerState, host: &Identity, asked: &ServerRecord) -> bool {
-    state
-        .records
-        .get(host)
-        .is_some_and(|record| record.phase() == RecordPhase::Serving && record.since == asked.since)
+    state.records.get(host).is_some_and(|record| {
+        record.phase() == RecordPhase::Serving && record.phase_since == asked.phase_since
+    })
 }

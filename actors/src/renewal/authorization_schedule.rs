@@ -3,12 +3,6 @@
 //!
 //! The schedule is derived from those records. A server is checked soon after it is configured, then about daily, and
 //! hourly while it doesn't accept. If any server has taken a check for a real request, all checks are suspended.
-//!
-//! A check is a `reprovision` request with invalid data. Choria authorizes a request before it decodes the data, so its
-//! error shows whether we are authorized. Early releases of Choria decode nothing and would carry the request out,
-//! which is why only some versions are checked.
-//!
-//! A server's *turn* is the time of its next check.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -36,21 +30,20 @@ const SOON: UnixSeconds = UnixSeconds(1);
 /// The result of an authorization check, as the server's record stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AuthorizationResult {
-    /// `Allows`, `Refuses`, `Unclear` for silence or another reply, or `Obeyed` if the server took the check for a
-    /// real request.
     pub says: AuthorizationAnswer,
     pub at: UnixSeconds,
     /// A digest of the client identity that sent the check.
-    pub login: u64,
+    #[serde(rename = "login")]
+    pub client_identity: u64,
 }
 
 #[derive(Default)]
 pub(crate) struct AuthorizationSchedule {
     /// A digest of our client identity. `None` if authorization checks are off.
-    pub(crate) login: Option<u64>,
-    /// When each server is checked next, ordered by time. `turn_of` is the reverse index.
-    turns: BTreeSet<(UnixSeconds, Identity)>,
-    turn_of: HashMap<Identity, UnixSeconds>,
+    pub(crate) client_identity: Option<u64>,
+    /// When each server is checked next, ordered by time. `next_check_of` is the reverse index.
+    by_time: BTreeSet<(UnixSeconds, Identity)>,
+    next_check_of: HashMap<Identity, UnixSeconds>,
     /// The servers with a check in progress.
     pub open: HashSet<Identity>,
     /// The servers that have taken a check for a real reprovision request.
@@ -59,8 +52,8 @@ pub(crate) struct AuthorizationSchedule {
 
 impl AuthorizationSchedule {
     /// The digest of our client identity. `None` if checks are off or suspended.
-    pub(crate) fn checks_as(&self) -> Option<u64> {
-        self.login.filter(|_| self.reprovisioned_by_check.is_empty())
+    pub(crate) fn active_client_identity(&self) -> Option<u64> {
+        self.client_identity.filter(|_| self.reprovisioned_by_check.is_empty())
     }
 
     /// A server that has taken a check for a real reprovision request, and so has suspended all checks.
@@ -70,12 +63,14 @@ impl AuthorizationSchedule {
 
     /// The server's last answer, if it was given to our present client identity.
     pub(crate) fn answer(&self, record: &ServerRecord) -> Option<AuthorizationResult> {
-        record.answer.filter(|answer| Some(answer.login) == self.checks_as())
+        record
+            .authorization_result
+            .filter(|answer| Some(answer.client_identity) == self.active_client_identity())
     }
 
     /// Reschedules a server whose record has changed or was removed.
     pub(crate) fn note(&mut self, host: &Identity, record: Option<&ServerRecord>) {
-        let Some(login) = self.login else { return };
+        let Some(client_identity) = self.client_identity else { return };
         if record.is_some_and(ServerRecord::was_reprovisioned_by_check) {
             self.reprovisioned_by_check.insert(host.clone());
         } else {
@@ -83,8 +78,7 @@ impl AuthorizationSchedule {
         }
 
         self.remove(host);
-        // The server is back from a renewal, which only succeeds after this check.
-        if record.is_some_and(ServerRecord::awaits_check) {
+        if record.is_some_and(ServerRecord::awaits_authorization_check) {
             return self.insert(host, AFTER_RENEWAL);
         }
 
@@ -96,33 +90,35 @@ impl AuthorizationSchedule {
         };
         let own_interval =
             || MIN_INTERVAL + Duration::from_secs(short_digest(host.as_str().as_bytes()) % SPREAD.as_secs());
-        // The server's last change was requested with `quartermaster reprovision`, whose progress waits for the answer.
-        let was_requested = record.change.as_ref().is_some_and(|change| change.request.is_some());
+        // The server's last renewal was requested with `quartermaster reprovision`, whose progress waits for the
+        // answer.
+        let was_requested =
+            record.provisioning.as_ref().is_some_and(|provisioning| provisioning.request.is_some());
 
-        let turn = match record.answer {
+        let check_at = match record.authorization_result {
             // The answer was given to another client identity, and says nothing about the present one.
-            Some(answer) if answer.login != login => SOON,
+            Some(answer) if answer.client_identity != client_identity => SOON,
             Some(AuthorizationResult { says: AuthorizationAnswer::Allows, at, .. }) => at + own_interval(),
             Some(answer) => answer.at + RECHECK_INTERVAL,
             None if was_requested => URGENT,
             None => SOON,
         };
-        self.insert(host, turn);
+        self.insert(host, check_at);
     }
 
     fn remove(&mut self, host: &Identity) -> bool {
-        self.turn_of.remove(host).is_some_and(|turn| self.turns.remove(&(turn, host.clone())))
+        self.next_check_of.remove(host).is_some_and(|check_at| self.by_time.remove(&(check_at, host.clone())))
     }
 
-    fn insert(&mut self, host: &Identity, turn: UnixSeconds) {
-        self.turn_of.insert(host.clone(), turn);
-        self.turns.insert((turn, host.clone()));
+    fn insert(&mut self, host: &Identity, check_at: UnixSeconds) {
+        self.next_check_of.insert(host.clone(), check_at);
+        self.by_time.insert((check_at, host.clone()));
     }
 
     /// Moves a server's next check to this time. Does nothing if the server has no check scheduled.
-    pub(crate) fn move_to(&mut self, host: &Identity, turn: UnixSeconds) {
+    pub(crate) fn move_to(&mut self, host: &Identity, check_at: UnixSeconds) {
         if self.remove(host) {
-            self.insert(host, turn);
+            self.insert(host, check_at);
         }
     }
 
@@ -135,19 +131,20 @@ impl AuthorizationSchedule {
 
     /// Whether the server's answer will be known in a moment.
     pub(crate) fn is_awaited(&self, host: &Identity) -> bool {
-        self.open.contains(host) || self.turn_of.get(host).is_some_and(|turn| *turn <= URGENT)
+        self.open.contains(host) || self.next_check_of.get(host).is_some_and(|check_at| *check_at <= URGENT)
     }
 
     /// The next server that is due for a check, and whether renewal or an operator waits for the answer.
     pub(crate) fn next(&self, now: UnixSeconds) -> Option<(Identity, bool)> {
-        let mut due = self.turns.iter().take_while(|(turn, _)| *turn <= now);
-        due.find(|(_, host)| !self.open.contains(host)).map(|(turn, host)| (host.clone(), *turn <= URGENT))
+        let mut due = self.by_time.iter().take_while(|(check_at, _)| *check_at <= now);
+        due.find(|(_, host)| !self.open.contains(host))
+            .map(|(check_at, host)| (host.clone(), *check_at <= URGENT))
     }
 }
 
 impl ServerRecord {
     /// Whether the server has taken an authorization check for a real reprovision request.
     pub(crate) fn was_reprovisioned_by_check(&self) -> bool {
-        self.answer.is_some_and(|answer| answer.says == AuthorizationAnswer::Obeyed)
+        self.authorization_result.is_some_and(|answer| answer.says == AuthorizationAnswer::Obeyed)
     }
 }

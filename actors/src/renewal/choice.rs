@@ -2,13 +2,8 @@
 //!
 //! A server is *in line* if it is due or requested, and nothing blocks it but the pace of renewal. Those whose
 //! credentials expire first become *candidates*: a short list that the loop checks and reprovisions in that order.
-//! While renewal is stopped or backing off (a *hold*), the affected servers leave the list, so that they can't crowd
-//! out an emergency renewal.
-//!
-//! The *pace* limits how many renewals are in progress at once. The *schedule* is the queue of servers by the time at
-//! which each has to be considered next.
-//!
-//! A *silent* server is one that has missed its last ping or fleet scan.
+//! While renewal is stopped or backing off, the affected servers leave the list, so that they can't crowd out an
+//! emergency renewal.
 
 use std::collections::VecDeque;
 
@@ -44,17 +39,16 @@ impl Renewal {
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.store.now();
         let state = self.store.lock();
-        let is_protected =
+        let is_unforced_emergency =
             state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
         let old_end = state.records.get(host).and_then(|record| record.credential.expires);
         let ends_no_later = new.expires.zip(old_end).is_some_and(|(new, old)| new <= old);
 
-        is_protected && ends_no_later && state.records.schedule().may_lock_out(new)
+        is_unforced_emergency && ends_no_later && state.records.schedule().expiry_may_lock_out(new)
     }
 
     /// The fleet-wide inputs of a renewal decision.
     pub(super) fn fleet_state<'a>(&self, state: &'a TrackerState, digest: &str) -> FleetState<'a> {
-        // `admits` is false while this instance is paused or draining.
         let is_paused = !self.settings.control.state().admits();
         state.fleet_state(digest, is_paused, self.store.now_ms())
     }
@@ -65,8 +59,8 @@ impl Renewal {
         self.keep_in_line(&mut self.store.lock_mut(), &digest, hosts)
     }
 
-    /// Returns the servers that are in line. Those that a hold blocks go back into the schedule, which offers them
-    /// again when the hold ends.
+    /// Returns the servers that are in line. Those that wait while renewal is stopped or backing off go back into the
+    /// schedule, which offers them again afterwards.
     fn keep_in_line(
         &self,
         state: &mut TrackerState,
@@ -85,7 +79,7 @@ impl Renewal {
         }
 
         for host in &fleet_waiters {
-            state.plan_again(host);
+            state.reschedule_renewal(host);
         }
         in_line
     }
@@ -105,7 +99,6 @@ impl Renewal {
         let digest = self.store.digest();
         let now = self.store.now_ms();
         let state = &mut *self.store.lock_mut();
-        // Brings slow start and the canary limits up to date with the results so far.
         state.advance(now);
 
         let kept = self.keep_in_line(state, &digest, candidates.drain(..));
@@ -113,8 +106,7 @@ impl Renewal {
             kept.into_iter().partition(|host| state.is_silent(host));
         let room = size.saturating_sub(chosen.len());
 
-        // `take_due` takes the due servers that are in line from the schedule, the earliest expiry first. It also
-        // returns silent servers, which don't count against `room`.
+        // Silent servers don't count against `room`.
         for host in state.take_due(&digest, room, now) {
             if state.is_silent(&host) { &mut silent } else { &mut chosen }.push(host);
         }
@@ -147,8 +139,7 @@ impl Renewal {
         let mut is_another_waiting = false;
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {
-                // `Turn`: only the pace holds this server back.
-                Some(RenewalDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
+                Some(RenewalDecision::Wait { because: WaitReason::Queued | WaitReason::Paused, .. }) => {
                     is_another_waiting = true;
                 }
                 // Servers with an inconclusive preflight check go one at a time, and others may overtake them.

@@ -5,15 +5,6 @@
 //! whether the server has an [`Obstacle`], and whether it has to wait. It doesn't read a server's answer to the
 //! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
 //! overrides most obstacles and delays.
-//!
-//! The expiry of `jwt_signing_token` limits that of every token that we issue.
-//!
-//! A renewal that goes ahead has an `Urgency`, which selects the limits that apply to it:
-//!
-//! - `Due` is a regular or requested renewal. Slow start limits it, and every renewal in progress counts toward the
-//!   failure limit as if it would fail.
-//! - `Emergency` ignores the failure limit. With `is_expected_to_wait`, it also skips slow start, because the server
-//!   will probably get no configuration and just wait in provisioning mode.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
@@ -68,16 +59,16 @@ pub(crate) enum WaitReason {
     Fleet(FleetWaitReason),
     /// Too many other renewals are in progress.
     #[error("the server is queued for reprovisioning")]
-    Turn,
+    Queued,
 }
 
 impl RenewalDecision<'_> {
     /// Whether the server is reprovisioned as soon as it is its turn.
     pub(crate) const fn is_in_line(&self) -> bool {
-        use WaitReason::{Paused, Turn, UnpredictableInProgress};
+        use WaitReason::{Paused, Queued, UnpredictableInProgress};
         matches!(
             self,
-            Self::Reprovision { .. } | Self::Wait { because: Paused | UnpredictableInProgress | Turn, .. }
+            Self::Reprovision { .. } | Self::Wait { because: Paused | UnpredictableInProgress | Queued, .. }
         )
     }
 
@@ -86,7 +77,7 @@ impl RenewalDecision<'_> {
         matches!(
             self,
             Self::Wait { because: WaitReason::Fleet(_), .. }
-                | Self::Blocked { because: Obstacle::ChangeIsKnownBad }
+                | Self::Blocked { because: Obstacle::DiffIsKnownBad }
         )
     }
 }
@@ -121,10 +112,7 @@ impl RenewalSubject<'_> {
 
     /// Whether reprovisioning would change the server, tell us more about it, or clear a problem. The fixes that we
     /// show to operators recommend it in these cases.
-    ///
-    /// `refusal` is the server's refusal of its last reprovision request, and `PreflightResult::is_outdated` says that the
-    /// server would get another configuration than it has.
-    fn gains_more_than_time(&self) -> bool {
+    fn has_benefit_besides_expiry(&self) -> bool {
         let record = self.record;
         let has_problem =
             record.rollback.is_some() || record.refusal.is_some() || record.has_outstanding_steps();
@@ -137,13 +125,13 @@ impl RenewalSubject<'_> {
     /// What a renewal would change. `None` if no preflight check has shown that.
     pub(crate) fn diff(&self) -> Option<ReplyDiff> {
         self.preflight
-            .filter(|found| !found.is_configuration_unknown())
-            .map(|found| ReplyDiff::of(&found.changes))
+            .filter(|result| !result.is_configuration_unknown())
+            .map(|result| ReplyDiff::of(&result.changes))
     }
 
     /// Whether a failed server has received the same diff that this one would get, and that diff has not worked.
-    pub(crate) fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
-        tally.has_known_bad_changes() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
+    pub(crate) fn has_known_bad_diff(&self, tally: &RenewalTally) -> bool {
+        tally.has_known_bad_diffs() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
     }
 
     /// Whether the credentials are about to expire. The dates of a restored record don't count, because the server
@@ -177,7 +165,7 @@ pub(crate) struct FleetState<'a> {
     /// The latest revision of the rules or the helper, and our settings.
     pub revision: String,
     /// When an operator last ran `resume`.
-    pub resumed: UnixMillis,
+    pub resumed_at: UnixMillis,
     /// When the rules' lookup table or our keys last changed.
     pub data_changed: UnixMillis,
     /// Provisioning is paused.
@@ -193,7 +181,11 @@ pub(crate) struct FleetState<'a> {
 impl FleetState<'_> {
     /// What may have changed in the deployment since a rollback, and so allows another retry.
     pub(crate) fn changes(&self) -> RetryTriggers<'_> {
-        RetryTriggers { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
+        RetryTriggers {
+            revision: &self.revision,
+            resumed_at: self.resumed_at,
+            data_changed: self.data_changed,
+        }
     }
 }
 
@@ -204,7 +196,6 @@ pub(crate) fn decide<'a>(
     now: UnixMillis,
 ) -> RenewalDecision<'a> {
     let phase = server.record.phase();
-    // `Returned`: the server has followed a reprovision request, and its provisioning attempts keep failing.
     if phase.is_under_way() || phase == RecordPhase::Returned {
         return RenewalDecision::Wait { until: None, because: WaitReason::InProgress };
     }
@@ -218,15 +209,13 @@ pub(crate) fn decide<'a>(
         Err(because) => return RenewalDecision::Blocked { because },
     };
 
-    // `wait_reason_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can
-    // override some of those reasons.
     if !urgency.is_emergency()
         && let Some(wait_reason) = fleet.pace.wait_reason_for(server.request, now)
     {
-        // If this server would get the change with which others have failed, name that as its obstacle.
+        // If this server would get the diff with which others have failed, name that as its obstacle.
         let is_stopped = matches!(wait_reason, FleetWaitReason::Stopped(_));
-        return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
-            RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
+        return if is_stopped && server.has_known_bad_diff(&fleet.pace.tally) {
+            RenewalDecision::Blocked { because: Obstacle::DiffIsKnownBad }
         } else {
             RenewalDecision::Wait { until: None, because: WaitReason::Fleet(wait_reason) }
         };
@@ -267,13 +256,13 @@ fn check_obstacles<'a>(
         None => {}
     }
 
-    // The credentials are about to expire, and new ones would not last longer (`gains_no_time`), for example because
-    // our signing key expires too. Once they have expired, the server may be unable to connect (`may_lock_out`), and
-    // could not even be reprovisioned. So it is sent to wait in provisioning mode until an operator replaces the key or
-    // the CA. The `false` evaluates the dates as if no operator had requested the renewal.
+    // The credentials are about to expire, and new ones would not last longer, for example because our signing key
+    // expires too. Once they have expired, the server may be unable to connect, and could not even be reprovisioned. So
+    // it is sent to wait in provisioning mode until an operator replaces the key or the CA. The dates are evaluated as
+    // if no operator had requested the renewal.
     let waits_for_signer = is_emergency
-        && credential.provisioning_expires.is_some()
-        && schedule.may_lock_out(credential)
+        && credential.provisioning_jwt_expires.is_some()
+        && schedule.expiry_may_lock_out(credential)
         && date_obstacle(server.record, schedule, false, now).is_some_and(Obstacle::gains_no_time);
     let urgency = if is_emergency {
         let is_expected_to_wait = waits_for_signer
@@ -281,7 +270,7 @@ fn check_obstacles<'a>(
             || server.preflight.is_some_and(PreflightResult::would_fail)
             || server.would_shut_down()
             || server.record.rollback.is_some()
-            || server.has_known_bad_change(&fleet.pace.tally);
+            || server.has_known_bad_diff(&fleet.pace.tally);
         Urgency::Emergency { is_expected_to_wait: is_expected_to_wait && !server.is_forced(now) }
     } else {
         Urgency::Due
@@ -295,7 +284,7 @@ fn check_obstacles<'a>(
         // A renewal that seems to gain no time still goes ahead to discover a replaced CA, or if an operator wants it
         // for another effect.
         let may_get_new_ca = obstacle == Obstacle::CaEndsFirst && schedule.may_have_new_ca(now);
-        let brings_a_change = is_requested && obstacle.gains_no_time() && server.gains_more_than_time();
+        let brings_a_change = is_requested && obstacle.gains_no_time() && server.has_benefit_besides_expiry();
         if !(waits_for_signer || may_get_new_ca || brings_a_change) {
             return Err(obstacle);
         }
@@ -304,23 +293,23 @@ fn check_obstacles<'a>(
         return Err(Obstacle::Cloned);
     }
 
-    if let Some(found) = server.preflight
-        && let Some(reason) = found.reason.filter(|reason| reason.is_failure())
+    if let Some(result) = server.preflight
+        && let Some(reason) = result.reason.filter(|reason| reason.is_failure())
     {
         // `CallerDenied` predicts that the server refuses our request. If so many servers expire together that time is
-        // short (`is_short_of_time`), each is tried before its emergency, unless it has refused already. That is safe,
-        // because a server that refuses stays in service.
+        // short, each is tried before its emergency, unless it has refused already. That is safe, because a server that
+        // refuses stays in service.
         let is_worth_a_try = reason == PreflightReason::CallerDenied
             && server.record.refusal.is_none()
             && server.is_due(now)
-            && schedule.is_short_of_time(credential, now);
+            && schedule.is_within_lead_time(credential, now);
 
         // Not even an emergency overrides a failure with which the server might never reach the provisioning broker,
         // or might get the configuration of another kind of machine.
         return if is_worth_a_try || (is_emergency && !reason.forbids_emergency_renewal()) {
             Ok(urgency)
         } else {
-            Err(Obstacle::Preflight(reason, &found.detail))
+            Err(Obstacle::Preflight(reason, &result.detail))
         };
     }
 
@@ -330,7 +319,6 @@ fn check_obstacles<'a>(
         return Err(Obstacle::WouldShutDown);
     }
 
-    // `retry_at` is `None` once the retries after a rollback are used up.
     let rollback = server.record.rollback.as_ref().filter(|_| !is_emergency);
     match rollback {
         Some(rollback) if rollback.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
@@ -353,16 +341,14 @@ fn date_obstacle(
     }
 
     // Such a server may be unable to return, so only an operator can take that risk.
-    let is_unpredictable = record.credential.provisioning_expires.is_none() && !is_requested;
+    let is_unpredictable = record.credential.provisioning_jwt_expires.is_none() && !is_requested;
     why_no_time_is_gained(record, schedule, is_requested, now)
         .or_else(|| is_unpredictable.then_some(Obstacle::ProvisioningJwtUnknown))
 }
 
 /// Whether the server's provisioning.jwt would outlast a reprovisioning at this time, as far as we know.
-///
-/// `confirm_within` is the time that a server has to enter provisioning mode.
 pub(super) fn can_return(record: &ServerRecord, schedule: &RenewalSchedule, at: UnixSeconds) -> bool {
-    record.credential.provisioning_expires.is_none_or(|expires| expires > at + schedule.confirm_within)
+    record.credential.provisioning_jwt_expires.is_none_or(|expires| expires > at + schedule.confirm_within)
 }
 
 /// Why new credentials would not last longer than the present ones. `None` if they would.
@@ -380,8 +366,6 @@ pub(super) fn why_no_time_is_gained(
         .token_validity
         .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
 
-    // `ends_with`: the certificate already lasts about as long as the latest known CA. `not_extended`: the server's
-    // last renewal did not move its expiry, and the CA was not the cause.
     if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
         Some(Obstacle::SignerEndsFirst)
     } else if credential.ca_expires.is_some()
@@ -445,5 +429,5 @@ fn fleet_delay(
     } else {
         fleet.pace.has_room(urgency, server.request, now)
     };
-    (!has_room).then_some(WaitReason::Turn)
+    (!has_room).then_some(WaitReason::Queued)
 }

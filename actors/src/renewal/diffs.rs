@@ -1,11 +1,8 @@
 //! Summarizes what a renewal changes in a server's configuration as a [`ReplyDiff`], which can be compared between
-//! servers. [`WorkingChanges`] remembers the diffs with which a server has come back.
+//! servers. [`WorkingDiffs`] remembers the diffs with which a server has come back.
 //!
-//! `failure_limit.rs` and `pace.rs` use both to tell untried and known bad changes from those that have worked. A
+//! `failure_limit.rs` and `pace.rs` use both to tell untried and known bad diffs from those that have worked. A
 //! comparison can only make renewal slower, or decide what an emergency renewal sends. It never clears a failure.
-//!
-//! In this file, a *change* is a diff, and a `PartChange` is the difference in one setting or policy. The exception is
-//! `ChangeResult` with its field `change`, which describe one renewal of one server.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::digest::short_digest;
 use crate::model::PartChange;
 use crate::model::network::broker_set;
-use crate::servers::results::ChangeResult;
+use crate::servers::results::ProvisioningResult;
 use crate::servers::time::UnixMillis;
 
 const BROKER_SETTINGS: [&str; 2] = ["plugin.choria.middleware_hosts", "plugin.choria.srv_domain"];
 /// Maximum length of the names and of the brokers, in characters.
 const MAX_TEXT: usize = 200;
-/// Number of working changes that are remembered.
+/// Number of working diffs that are remembered.
 const MAX_WORKING: usize = 1000;
 
 /// What a new configuration changes for a server. Operators know it as a *change*.
@@ -81,12 +78,12 @@ impl fmt::Display for ReplyDiff {
 ///
 /// The value is the start of the latest renewal with that diff, so that the oldest entry is evicted from a full map.
 #[derive(Debug, Default)]
-pub(crate) struct WorkingChanges(BTreeMap<(String, ReplyDiff), UnixMillis>);
+pub(crate) struct WorkingDiffs(BTreeMap<(String, ReplyDiff), UnixMillis>);
 
-impl WorkingChanges {
+impl WorkingDiffs {
     /// Remembers the diff of a confirmed renewal. Other results are ignored.
-    pub(crate) fn note(&mut self, result: &ChangeResult) {
-        let renewal = &result.change;
+    pub(crate) fn note(&mut self, result: &ProvisioningResult) {
+        let renewal = &result.provisioning;
         let Some(diff) = renewal.diff.as_ref().filter(|diff| result.is_confirmed() && !diff.is_empty())
         else {
             return;
@@ -100,8 +97,8 @@ impl WorkingChanges {
         }
     }
 
-    pub(crate) fn contains(&self, revision: &str, change: &ReplyDiff) -> bool {
-        self.0.contains_key(&(revision.to_owned(), change.clone()))
+    pub(crate) fn contains(&self, revision: &str, diff: &ReplyDiff) -> bool {
+        self.0.contains_key(&(revision.to_owned(), diff.clone()))
     }
 }
 

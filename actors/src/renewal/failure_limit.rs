@@ -6,13 +6,7 @@
 //! again (`servers/record/events.rs`), when its record is deleted, or by `resume`. An operator's request can replace the limit
 //! for its servers, but there is only one tally.
 //!
-//! The tally also lists the *known bad* configuration changes, which an emergency renewal must not send to more
-//! servers.
-//!
-//! Such a change is a `ReplyDiff`: the names of the settings that a renewal alters, and any new brokers. It has no
-//! other values, so many servers share one diff. A diff *has worked* once a server has come back with it in the same
-//! revision. The field `change` of a record is something else: the server's latest provisioning or renewal, which
-//! holds its `diff` and `revision`.
+//! The tally also lists the *known bad* diffs, which an emergency renewal must not send to more servers.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +17,7 @@ use quartermaster_common::text::counted;
 use quartermaster_proto::choria::Identity;
 
 use super::diffs::ReplyDiff;
-use crate::servers::record::{LossInsight, ServerRecord};
+use crate::servers::record::{LossCause, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
@@ -38,15 +32,15 @@ pub(crate) struct RenewalTally {
     pub in_progress: usize,
     /// Of those in progress, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
-    /// The changes that have not worked yet, and that a server in progress has received. Emergency renewal uses
-    /// them to try such a change on one server at a time.
-    pub changes_on_trial: BTreeSet<ReplyDiff>,
-    /// Each known bad change, with a failed server that received it.
+    /// The diffs that have not worked yet, and that a server in progress has received. Emergency renewal tries such a
+    /// diff on one server at a time.
+    pub diffs_on_trial: BTreeSet<ReplyDiff>,
+    /// Each known bad diff, with a failed server that received it.
     known_bad: BTreeMap<ReplyDiff, Identity>,
     /// The names of the first failed servers.
     examples: Vec<String>,
-    /// Set if all failed servers received the same change.
-    common_change: Option<ReplyDiff>,
+    /// Set if all failed servers received the same diff.
+    common_diff: Option<ReplyDiff>,
 }
 
 /// The failure limit has been reached.
@@ -55,18 +49,18 @@ pub(crate) struct RenewalStop {
     failed: usize,
     limit: usize,
     examples: Vec<String>,
-    /// Set if all failed servers received the same change.
-    common_change: Option<ReplyDiff>,
+    /// Set if all failed servers received the same diff.
+    common_diff: Option<ReplyDiff>,
 }
 
-/// A change that a failed server received, and with which no server came back in that server's revision.
+/// A diff that a failed server received, and with which no server came back in that server's revision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{change} is blocked, because {failed_server} failed after receiving it. Correct the rules or the helper, and \
+    "{diff} is blocked, because {failed_server} failed after receiving it. Correct the rules or the helper, and \
      run `quartermaster resume --reason REASON`"
 )]
-pub(crate) struct KnownBadChange {
-    change: ReplyDiff,
+pub(crate) struct KnownBadDiff {
+    diff: ReplyDiff,
     failed_server: Identity,
 }
 
@@ -92,16 +86,16 @@ impl RenewalTally {
             failed: self.failed(),
             limit,
             examples: self.examples.clone(),
-            common_change: self.common_change.clone(),
+            common_diff: self.common_diff.clone(),
         })
     }
 
-    pub(crate) fn known_bad(&self, change: &ReplyDiff) -> Option<KnownBadChange> {
-        let failed_server = self.known_bad.get(change)?.clone();
-        Some(KnownBadChange { change: change.clone(), failed_server })
+    pub(crate) fn known_bad(&self, diff: &ReplyDiff) -> Option<KnownBadDiff> {
+        let failed_server = self.known_bad.get(diff)?.clone();
+        Some(KnownBadDiff { diff: diff.clone(), failed_server })
     }
 
-    pub(crate) fn has_known_bad_changes(&self) -> bool {
+    pub(crate) fn has_known_bad_diffs(&self) -> bool {
         !self.known_bad.is_empty()
     }
 }
@@ -117,8 +111,8 @@ impl fmt::Display for RenewalStop {
             self.examples.join(", ")
         )?;
 
-        if let Some(change) = &self.common_change {
-            write!(f, " {} received {change}.", if self.failed == 1 { "It" } else { "All of them" })?;
+        if let Some(diff) = &self.common_diff {
+            write!(f, " {} received {diff}.", if self.failed == 1 { "It" } else { "All of them" })?;
         }
         write!(
             f,
@@ -128,25 +122,26 @@ impl fmt::Display for RenewalStop {
 }
 
 impl ServerRecord {
-    /// Whether we have reprovisioned the server, and the result is still open.
+    /// Whether we have reprovisioned the server, and the result is still open. With authorization checks, it stays open
+    /// until the server's first check has a result.
     ///
-    /// `sends_checks` says that authorization checks are enabled. The result then stays open until the server's first
-    /// check has a result. Two kinds of servers can't answer, and are not waited for: those whose network is
-    /// unreachable (*suspended*), and those that `--force` has sent out of our reach (*handed over*).
+    /// Servers that can't answer are not waited for: those whose network is unreachable, and those that `--force` has
+    /// sent out of our reach.
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
         let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
-        (is_out_of_service && !self.is_handed_over()) || (sends_checks && self.awaits_check())
+        (is_out_of_service && !self.is_forced_out_of_reach())
+            || (sends_checks && self.awaits_authorization_check())
     }
 
-    /// The change that the server is known to have received in its latest renewal. `None` if nothing changed.
-    fn received_change(&self) -> Option<&ReplyDiff> {
-        let renewal = self.change.as_ref().filter(|change| change.is_renewal)?;
+    /// The diff that the server is known to have received in its latest renewal. `None` if nothing changed.
+    fn received_diff(&self) -> Option<&ReplyDiff> {
+        let renewal = self.provisioning.as_ref().filter(|provisioning| provisioning.is_renewal)?;
         // The server doesn't run with the new configuration if it still waits for it, was shut down or rolled back, or
         // was never told to restart.
         let was_applied = !self.is_reprovisioning()
             && !self.is_retired()
             && self.rollback.is_none()
-            && renewal.insight != Some(LossInsight::NotRestarted);
+            && renewal.loss_cause != Some(LossCause::NotRestarted);
         renewal.diff.as_ref().filter(|diff| was_applied && !diff.is_empty())
     }
 }
@@ -154,12 +149,12 @@ impl ServerRecord {
 impl TrackerState {
     /// When the server failed, unless `resume` has cleared that.
     pub(crate) fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
-        record.failed_at().filter(|at| *at >= self.orders().resumed)
+        record.failed_at().filter(|at| *at >= self.orders().resumed_at)
     }
 
     /// The current tally. Counting visits every open renewal, so the result is reused until a record changes.
     pub(crate) fn renewal_tally(&self) -> Arc<RenewalTally> {
-        let key = (self.records.generation(), self.orders().resumed);
+        let key = (self.records.generation(), self.orders().resumed_at);
         let mut cached = self.tally_cache.0.borrow_mut();
         match &*cached {
             Some((known, tally)) if *known == key => Arc::clone(tally),
@@ -168,38 +163,36 @@ impl TrackerState {
     }
 
     fn count_renewals(&self) -> RenewalTally {
-        let sends_checks = self.records.authorization_checks.checks_as().is_some();
+        let sends_checks = self.records.authorization_checks.active_client_identity().is_some();
         let mut tally = RenewalTally::default();
         let mut failed = Vec::new();
 
-        // A renewal is open while it is in progress or has failed.
         for (host, record) in self.records.open_renewals() {
-            let change = record.change.as_ref();
+            let provisioning = record.provisioning.as_ref();
             let has_worked = |diff: &ReplyDiff| {
-                change.is_some_and(|change| self.records.pace.has_worked(&change.revision, diff))
+                provisioning
+                    .is_some_and(|provisioning| self.records.pace.has_worked(&provisioning.revision, diff))
             };
             let is_in_progress = record.is_renewal_in_progress(sends_checks);
-            let new_change = record.received_change().filter(|diff| !has_worked(diff));
-            tally.changes_on_trial.extend(new_change.filter(|_| is_in_progress).cloned());
+            let untried_diff = record.received_diff().filter(|diff| !has_worked(diff));
+            tally.diffs_on_trial.extend(untried_diff.filter(|_| is_in_progress).cloned());
 
             if let Some(at) = self.uncleared_failure(record) {
                 tally.failures.push(at);
-                failed.push((host, record.received_change()));
-                // While a failed server is in progress again, its change is on trial and has no result yet.
-                if !is_in_progress && let Some(diff) = new_change {
+                failed.push((host, record.received_diff()));
+                // While a failed server is in progress again, its diff is on trial and has no result yet.
+                if !is_in_progress && let Some(diff) = untried_diff {
                     tally.known_bad.entry(diff.clone()).or_insert_with(|| host.clone());
                 }
             } else if is_in_progress {
                 tally.in_progress += 1;
-                // `is_foreseen`: the server is expected to be shut down, to wait in provisioning mode, or to leave our
-                // reach.
-                tally.in_slow_start += usize::from(!record.is_foreseen());
+                tally.in_slow_start += usize::from(!record.is_expected_to_stay_out());
             }
         }
 
-        let first_change = failed.first().and_then(|(_, change)| *change);
-        let is_common = failed.iter().all(|(_, change)| *change == first_change);
-        tally.common_change = first_change.filter(|_| is_common).cloned();
+        let first_diff = failed.first().and_then(|(_, diff)| *diff);
+        let is_common = failed.iter().all(|(_, diff)| *diff == first_diff);
+        tally.common_diff = first_diff.filter(|_| is_common).cloned();
         tally.examples = failed.iter().take(NAMED).map(|(host, _)| host.to_string()).collect();
         tally
     }

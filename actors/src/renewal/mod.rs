@@ -14,10 +14,6 @@
 //! No server is reprovisioned while the connection to its network is down, and afterwards renewal restarts with a
 //! single server. While `jwt_signing_token` is unusable, preflight checks fail and block everything but emergency
 //! renewals. An instance without preflight checks then reprovisions no server at all.
-//!
-//! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
-//! answers. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
-//! reconsiders it.
 
 pub(crate) mod assessment;
 mod authorization;
@@ -56,7 +52,7 @@ use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 use crate::preflight::forecast::Forecaster;
 use crate::scan::{FleetScanner, ScanScope};
-use crate::servers::record::{RecordEvent, ServerChange};
+use crate::servers::record::{RecordEvent, ServerProvisioning};
 use crate::servers::running::{PingResult, RunningServers};
 use crate::servers::store::ServerStore;
 use crate::servers::store::admission::RequestNotStored;
@@ -124,7 +120,7 @@ impl Renewal {
             // that is about to expire is better off waiting in provisioning mode.
             let signer = self.refresh_signer_expiry().await;
             let lacks_signer = signer.is_err() && self.settings.preflight_checker.is_none();
-            if !self.may_reprovision() || self.store.fleet_problem().is_some() || lacks_signer {
+            if !self.may_reprovision() || self.store.fleet_connection_problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
                 self.store.lock_mut().restart_slow_start(self.store.now_ms());
                 checked_at = None;
@@ -137,8 +133,8 @@ impl Renewal {
             if candidates.is_empty() || checked_at.is_some_and(|at| at.elapsed() > RECHECK_AFTER) {
                 checked_at = None;
             }
-            let needs_check = checked_at.is_none();
-            if needs_check && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
+            let needs_recheck = checked_at.is_none();
+            if needs_recheck && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
                 self.choose_candidates(&mut candidates);
                 chosen_at = Instant::now();
             }
@@ -156,7 +152,7 @@ impl Renewal {
                 continue;
             };
 
-            if needs_check {
+            if needs_recheck {
                 candidates = self.check_candidates(servers, candidates.into()).await;
                 checked_at = Some(Instant::now());
                 if candidates.is_empty() {
@@ -178,18 +174,16 @@ impl Renewal {
         // another instance's report could be forged.
         if self.store.is_shared() {
             let state = self.store.lock();
-            // `is_reported`: the latest scan is another instance's.
-            if !state.is_current() || state.fleet_scan.is_reported() {
+            if !state.has_current_shared_state() || state.fleet_scan.is_from_other_instance() {
                 return false;
             }
         }
 
         // Only a fleet scan shows the names to which several machines answer.
-        if self.store.lock().fleet_scan.is_first_pending {
+        if self.store.lock().fleet_scan.is_first_scan_pending {
             return false;
         }
 
-        // This instance must be neither paused nor stopping, and must be the one that renews for the cluster.
         self.settings.control.state().admits()
             && self.store.is_responsible()
             && self.settings.instance.can_provision()
@@ -211,7 +205,6 @@ impl Renewal {
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
     pub(crate) fn refresh_own_credentials(&self) {
-        // No new certificate can outlast `own_ca`.
         let own_credentials = self.settings.instance.own_credentials();
         let own_ca = latest_issuable_expiry(&own_credentials).map(UnixSeconds);
         self.store.lock_mut().note_own_credentials(own_credentials, own_ca, self.store.now());
@@ -221,8 +214,7 @@ impl Renewal {
     fn idle_time(&self) -> Duration {
         let records = &self.store.lock().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.store.now()));
-        // No notification marks the end of a backoff, so poll while any server is waiting. `has_fleet_waiters`: due
-        // servers were set aside while renewal is stopped or backing off.
+        // No notification marks the end of a backoff, so poll while any server is waiting.
         let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_fleet_waiters();
         let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)
@@ -246,8 +238,8 @@ impl Renewal {
         // Many candidates have stopped responding at once. One fleet scan finds all such servers, instead of one ping
         // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
-            let counted = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
-            self.store.lock_mut().fleet_scan.error = counted.err().map(|error| error.to_string());
+            let scanned = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
+            self.store.lock_mut().fleet_scan.error = scanned.err().map(|error| error.to_string());
             *last_scan_at() = Some(Instant::now());
         }
 
@@ -264,7 +256,6 @@ impl Renewal {
     ) -> Option<Identity> {
         let running = self.store.lock().records.running_name(&host);
         // The server isn't reprovisioned if a machine that an operator has removed could return in its place.
-        // `reprovision_failed` reports that, and postpones the server by one fleet scan interval.
         if let Some(why) = self.store.removal_obstacle(&running) {
             self.store.reprovision_failed(&mut self.store.lock_mut(), &host, RenewalResult::Refused, &why);
             return None;
@@ -279,13 +270,12 @@ impl Renewal {
                 state.end_backoff(&host);
                 return Some(host);
             }
-            // A machine in provisioning mode has the same name.
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
                 spawn(Arc::clone(self).retry_without_duplicate(host));
             }
-            (PingResult::Silent, _) => self.found_silent(&host),
+            (PingResult::Silent, _) => self.back_off_silent_server(&host),
             // One of the pings has no clear result, so the server goes back into the schedule.
-            _ => self.store.lock_mut().plan_again(&host),
+            _ => self.store.lock_mut().reschedule_renewal(&host),
         }
         None
     }
@@ -296,7 +286,7 @@ impl Renewal {
 
         let state = &mut *self.store.lock_mut();
         match removed {
-            Ok(()) => state.plan_again(&host),
+            Ok(()) => state.reschedule_renewal(&host),
             Err(error) => {
                 self.store.reprovision_failed(state, &host, RenewalResult::Refused, &error.to_string());
             }
@@ -305,7 +295,7 @@ impl Renewal {
 
     /// Postpones the renewal of a server that doesn't respond, so that it isn't counted as lost. The longer it has
     /// been silent, the longer the backoff.
-    fn found_silent(&self, host: &Identity) {
+    fn back_off_silent_server(&self, host: &Identity) {
         let now = self.store.now_ms();
         let state = &mut *self.store.lock_mut();
         if state.records.get(host).is_none() {
@@ -335,15 +325,14 @@ impl Renewal {
         } else {
             Ok(None)
         };
-        // `has_met_quota`: the check ran into the inventory's rate limit.
-        let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
+        let (Some(was_rate_limited), Ok(for_rollback)) = (checked, for_rollback) else {
             // The stored facts can't be read, so the preflight check or a rollback would lack them.
-            self.store.lock_mut().plan_again(&host);
+            self.store.lock_mut().reschedule_renewal(&host);
             return ReprovisionAttempt::Made(Instant::now());
         };
         if self.in_line([host.clone()]).is_empty() {
             // If the inventory's rate limit was hit, wait, or all other candidates would hit it too.
-            return if has_met_quota {
+            return if was_rate_limited {
                 ReprovisionAttempt::Made(Instant::now())
             } else {
                 ReprovisionAttempt::Skipped
@@ -351,15 +340,14 @@ impl Renewal {
         }
 
         let running = self.store.lock().records.running_name(&host);
-        // `route` addresses the server where it has answered, and `token` is the token with which it signed its reply.
         let (route, token) = match ping_original(&self.fleet_scan, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, token } => (route, token),
             PingResult::Silent => {
-                self.found_silent(&host);
+                self.back_off_silent_server(&host);
                 return ReprovisionAttempt::Silent;
             }
             PingResult::Unknown => {
-                self.store.lock_mut().plan_again(&host);
+                self.store.lock_mut().reschedule_renewal(&host);
                 return ReprovisionAttempt::Skipped;
             }
         };
@@ -380,10 +368,10 @@ impl Renewal {
         if let Err(error) = &stored {
             self.settings.recorder.reprovision_skipped(host.as_str(), &error.to_string());
         }
-        // The journal may have failed, or a pause may have started, during the writes. `Unchanged` reverts the record.
+        // The journal may have failed, or a pause may have started, during the writes.
         let lacks_journal = self.refresh_journal_state() && !urgency.is_emergency();
         if stored.is_err() || lacks_journal || !self.settings.control.state().admits() {
-            self.store.apply(&mut self.store.lock_mut(), &host, RecordEvent::Unchanged);
+            self.store.apply(&mut self.store.lock_mut(), &host, RecordEvent::HadNoEffect);
             return ReprovisionAttempt::Made(Instant::now());
         }
 
@@ -401,7 +389,6 @@ impl Renewal {
                     }
                 }
                 Err(why) => {
-                    // This reverts the record, and stores the refusal.
                     store.reprovision_refused(
                         &mut store.lock_mut(),
                         &host,
@@ -429,11 +416,10 @@ impl Renewal {
         let state = &mut *self.store.lock_mut();
         let record = state.records.get(host)?;
 
-        // The inputs of the decision: those about this server, and those about the whole fleet.
         let server = state.subject(host, record, now);
         let fleet = self.fleet_state(state, &digest);
         let RenewalDecision::Reprovision { urgency } = decide(&server, &fleet, now) else {
-            state.plan_again(host);
+            state.reschedule_renewal(host);
             return None;
         };
 
@@ -450,20 +436,17 @@ impl Renewal {
             && !is_forced
             && state.runs_recorded_configuration(host, record, token);
 
-        let change = ServerChange {
+        let provisioning = ServerProvisioning {
             started: now,
-            // What the renewal would alter in the server's configuration, if the preflight check could predict that.
             diff: server.diff(),
             revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,
-            // The server is not expected back in service, so slow start ignores it.
-            is_foreseen: is_expected_to_wait || server.is_meant_to_shut_down(),
-            // Permits a rollback. This is the name under which the previous configuration is encrypted.
+            is_expected_to_stay_out: is_expected_to_wait || server.is_meant_to_shut_down(),
             rollback_identity: can_roll_back.then(|| host.clone()),
-            ..ServerChange::default()
+            ..ServerProvisioning::default()
         };
-        self.store.apply(state, host, RecordEvent::Reprovisioning(change));
+        self.store.apply(state, host, RecordEvent::Reprovisioning(provisioning));
         // Facts are normally stored apart from the record, but a rollback needs them with the snapshot.
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
             self.store.snapshots().move_facts_into_record(state, host, loaded);

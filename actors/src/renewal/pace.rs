@@ -16,10 +16,10 @@ use std::time::Duration;
 use quartermaster_common::backoff::Backoff;
 use quartermaster_proto::choria::Identity;
 
-use super::diffs::{ReplyDiff, WorkingChanges};
+use super::diffs::{ReplyDiff, WorkingDiffs};
 use super::failure_limit::{RenewalStop, RenewalTally};
 use crate::servers::record::ReprovisionRequest;
-use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use crate::servers::results::{ProvisioningOutcome, ProvisioningResult, ProvisioningResults};
 use crate::servers::settings::CanarySettings;
 use crate::servers::state::TrackerState;
 use crate::servers::time::{UnixMillis, UnixSeconds};
@@ -76,7 +76,7 @@ pub(crate) enum FleetWaitReason {
 }
 
 impl FleetWaitReason {
-    /// Whether the hold is unlikely to end by itself.
+    /// Whether the wait is unlikely to end by itself.
     pub(crate) const fn needs_operator(&self) -> bool {
         matches!(
             self,
@@ -123,7 +123,7 @@ impl Pace {
         self.limit_for(request).saturating_sub(self.failures_for(request, now))
     }
 
-    /// The hold that applies to a server with this request, outside of an emergency.
+    /// Why a server with this request has to wait, outside of an emergency.
     pub(crate) fn wait_reason_for(
         &self,
         request: Option<ReprovisionRequest>,
@@ -135,7 +135,7 @@ impl Pace {
 
         let applies = |wait_reason: &&FleetWaitReason| match wait_reason {
             FleetWaitReason::Stopped(_) => false,
-            // A rollback only costs a restart, so an operator may try again at once: the hold doesn't apply to a
+            // A rollback only costs a restart, so an operator may try again at once: the backoff doesn't apply to a
             // request that was made after the latest rollback.
             FleetWaitReason::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
             FleetWaitReason::JournalUnwritable
@@ -173,9 +173,9 @@ impl Pace {
 /// The history of recent renewals, from which slow start and the backoffs are computed.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalPace {
-    results: ChangeResults,
+    results: ProvisioningResults,
     /// The diffs with which a server has come back, by revision.
-    working_changes: WorkingChanges,
+    working_diffs: WorkingDiffs,
     /// Only the successes of renewals that began later raise the concurrency.
     slow_start_since: UnixMillis,
     /// The latest failure of the helper or our signing keys, unless an attempt has succeeded since.
@@ -190,29 +190,29 @@ pub(crate) struct RenewalPace {
 impl RenewalPace {
     /// Sets the result of a server's renewal when its record changes. `None` means that the record has no such result
     /// any more, or was deleted. That removes the earlier result, unless it is a success.
-    pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+    pub(crate) fn set(&mut self, host: &Identity, result: Option<ProvisioningResult>) {
         match result {
             Some(result) => {
                 if rollback_cause(&result).is_some() {
                     self.note_failure(result.at);
                 }
-                self.working_changes.note(&result);
+                self.working_diffs.note(&result);
                 self.results.insert(host, result);
             }
-            None if self.results.get(host).is_some_and(ChangeResult::is_confirmed) => {}
+            None if self.results.get(host).is_some_and(ProvisioningResult::is_confirmed) => {}
             None => {
                 self.results.remove(host);
             }
         }
     }
 
-    pub(crate) const fn results(&self) -> &ChangeResults {
+    pub(crate) const fn results(&self) -> &ProvisioningResults {
         &self.results
     }
 
-    /// Whether a server has come back in working order with this change in this revision.
-    pub(crate) fn has_worked(&self, revision: &str, change: &ReplyDiff) -> bool {
-        self.working_changes.contains(revision, change)
+    /// Whether a server has come back in working order with this diff in this revision.
+    pub(crate) fn has_worked(&self, revision: &str, diff: &ReplyDiff) -> bool {
+        self.working_diffs.contains(revision, diff)
     }
 
     /// Drops concurrency to one server. It grows again with each successful renewal.
@@ -253,11 +253,12 @@ impl RenewalPace {
     }
 
     /// Drops the results from before the last `resume`, and restarts slow start while renewal is idle.
-    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &CanarySettings) {
-        self.results.start_over(resumed);
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed_at: UnixMillis, settings: &CanarySettings) {
+        self.results.start_over(resumed_at);
 
-        let is_recent =
-            |result: &ChangeResult| result.is_under_way() || now.since(result.at) < settings.confirm_within;
+        let is_recent = |result: &ProvisioningResult| {
+            result.is_under_way() || now.since(result.at) < settings.confirm_within
+        };
         if !self.results.values().any(is_recent) {
             self.restart_slow_start(now);
         }
@@ -265,11 +266,11 @@ impl RenewalPace {
 
     /// The number of servers that slow start allows in this revision.
     pub(crate) fn concurrency(&self, revision: &str) -> usize {
-        let is_new_success = |result: &&ChangeResult| {
+        let is_new_success = |result: &&ProvisioningResult| {
             // Otherwise, servers that can't move would keep all others waiting while they go one at a time.
-            (result.is_confirmed() || result.outcome == ChangeOutcome::MovePostponed)
-                && result.change.started >= self.slow_start_since
-                && result.change.revision == revision
+            (result.is_confirmed() || result.outcome == ProvisioningOutcome::MovePostponed)
+                && result.provisioning.started >= self.slow_start_since
+                && result.provisioning.revision == revision
         };
         (self.results.values().filter(is_new_success).count() * GROWTH_PER_SUCCESS).max(1)
     }
@@ -278,7 +279,7 @@ impl RenewalPace {
     /// come back was repaired in between, and is no measure.
     pub(crate) fn renewal_time(&self, settings: &CanarySettings) -> Duration {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
-        let times = confirmed.map(|result| result.at.since(result.change.started));
+        let times = confirmed.map(|result| result.at.since(result.provisioning.started));
         let mut times: Vec<_> = times.filter(|time| *time <= 2 * settings.confirm_within).collect();
         times.sort_unstable();
 
@@ -296,9 +297,9 @@ impl RenewalPace {
     fn rollbacks<'a>(
         &'a self,
         revision: &'a str,
-    ) -> impl Iterator<Item = (&'a Identity, &'a ChangeResult, &'a str)> {
+    ) -> impl Iterator<Item = (&'a Identity, &'a ProvisioningResult, &'a str)> {
         let latest = self.results.iter().rev().take_while(|(_, result)| !result.is_confirmed());
-        let own = latest.filter(move |(_, result)| result.change.revision == revision);
+        let own = latest.filter(move |(_, result)| result.provisioning.revision == revision);
         own.filter_map(|(host, result)| Some((host, result, rollback_cause(result)?)))
     }
 
@@ -316,7 +317,7 @@ impl RenewalPace {
         // A repetition is a renewal that began after the previous rollback. So there were `repetitions + 1` rounds,
         // and round number `canary` is the first to double the delay.
         let repetitions =
-            pairs.filter(|((_, later, _), (_, earlier, _))| later.change.started >= earlier.at).count();
+            pairs.filter(|((_, later, _), (_, earlier, _))| later.provisioning.started >= earlier.at).count();
         let doublings =
             u32::try_from((repetitions + 2).saturating_sub(settings.initial_limit)).unwrap_or(u32::MAX);
         let delay = Backoff { first: settings.confirm_within, cap: MAX_BACKOFF }.delay(doublings);
@@ -330,24 +331,20 @@ impl RenewalPace {
     }
 }
 
-fn rollback_cause(result: &ChangeResult) -> Option<&str> {
+fn rollback_cause(result: &ProvisioningResult) -> Option<&str> {
     match &result.outcome {
-        ChangeOutcome::Rollback(cause) => Some(cause),
+        ProvisioningOutcome::Rollback(cause) => Some(cause),
         _ => None,
     }
 }
 
 impl TrackerState {
     /// The limits for the latest revision with this digest.
-    ///
-    /// `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything
-    /// that the helper adds to it.
     pub(crate) fn pace(&self, digest: &str, revision: &str, now: UnixMillis) -> Pace {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
-        // `may_probe` is true if the revision has worked before, or if its configuration is to blame for none of the
-        // losses. The machines are then the likely cause, which says nothing about renewals, so only other pauses stop
-        // renewal.
+        // If the revision gets probes, the machines are the likely cause of its pause. That says nothing about
+        // renewals, so only other pauses stop renewal.
         let is_revision_paused =
             self.canary_pause(digest, now).is_some_and(|pause| !pause.canary_limit.may_probe());
 

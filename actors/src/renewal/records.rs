@@ -5,15 +5,8 @@
 //! expected. A request from `quartermaster reprovision` stays in the server's record until the server is configured
 //! or the request is canceled, so it survives a restart or a failover.
 //!
-//! A server needs a valid provisioning.jwt to connect in provisioning mode. That token is *unknown* if the record
-//! doesn't have its expiry.
-//!
 //! Two kinds of request occur here. An *operator's request* (`record.request`) asks us to reprovision a server. A
-//! *reprovision request* is the RPC that we then send, as we do for a scheduled renewal. From that RPC on, a record
-//! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
-//!
-//! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
-//! new one.
+//! *reprovision request* is the RPC that we then send, as we do for a scheduled renewal.
 
 use quartermaster_proto::choria::Identity;
 
@@ -27,12 +20,12 @@ use crate::servers::time::UnixSeconds;
 
 impl ServerStore {
     /// Whether the server of this name was sent a reprovision request, and has not been configured since.
-    pub(crate) fn expects(&self, host: &Identity) -> bool {
+    pub(crate) fn expects_in_provisioning_mode(&self, host: &Identity) -> bool {
         let records = &self.lock().records;
         let is_expected = |record: &ServerRecord| {
-            // If an attempt of this process is configuring the server (`is_in_attempt`), the server is no longer
-            // expected. An attempt of another process may have exited before it configured anything, so in that
-            // case the record from before the attempt counts.
+            // If an attempt of this process is configuring the server, the server is no longer expected. An attempt of
+            // another process may have exited before it configured anything, so in that case the record from before the
+            // attempt counts.
             let record = if record.is_in_attempt() { record } else { record.before_attempt() };
             record.is_reprovisioning() && record.phase() != RecordPhase::Serving
         };
@@ -47,7 +40,7 @@ impl ServerStore {
             let recorded = state.records.recorded_name(host).clone();
             self.move_record(state, &recorded, host);
         }
-        self.expects(host)
+        self.expects_in_provisioning_mode(host)
     }
 
     /// Moves the record of a reprovisioned server to another of its names. Does nothing for other servers.
@@ -95,8 +88,7 @@ impl ServerStore {
             return;
         }
 
-        // `Unchanged` restores the record from before the request, and `Refused` adds the reason to it.
-        self.apply(state, host, RecordEvent::Unchanged);
+        self.apply(state, host, RecordEvent::HadNoEffect);
         // Only a refusal is stored, because a request that had no effect may have been lost in transit.
         if result == RenewalResult::Refused {
             self.apply(state, host, RecordEvent::Refused(reason.to_owned()));
@@ -108,28 +100,32 @@ impl ServerStore {
     }
 
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.
-    pub(crate) fn request(&self, state: &mut TrackerState, host: &Identity, request: ReprovisionRequest) {
+    pub(crate) fn store_request(
+        &self,
+        state: &mut TrackerState,
+        host: &Identity,
+        request: ReprovisionRequest,
+    ) {
         if self.is_removed(host) {
             return;
         }
 
         if state.records.get(host).is_none() {
-            // `sighted` is the record of a running server of which nothing else is known.
-            state.set_record(host, Some(ServerRecord::sighted(self.now_ms())));
+            state.set_record(host, Some(ServerRecord::seen_running(self.now_ms())));
         }
         self.apply(state, host, RecordEvent::Requested(request));
     }
 
     /// Migrates the requests that earlier releases stored under separate keys into the records. The records must have
     /// been loaded.
-    pub(crate) fn convert_requests(&self, state: &mut TrackerState) {
-        for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
+    pub(crate) fn migrate_legacy_requests(&self, state: &mut TrackerState) {
+        for (host, since) in self.journal_values_by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
                 |record: &ServerRecord| record.credential.issued > since || record.phase().is_under_way();
             if !state.records.get(&host).is_some_and(is_met) {
                 let request = ReprovisionRequest { at: since.millis(), ..ReprovisionRequest::default() };
-                self.request(state, &host, request);
+                self.store_request(state, &host, request);
             }
             self.settings.journal.delete(&format!("{REQUESTED}{host}"));
         }
@@ -141,8 +137,7 @@ impl ServerStore {
         let state = &mut *self.lock_mut();
 
         // These servers have already been sent their request. If it has no effect, it must not be repeated. Only the
-        // responsible instance sends requests, so only that instance changes these records. `awaited_records` has
-        // the servers with a change under way, and those that are out of service after one.
+        // responsible instance sends requests, so only that instance changes these records.
         if is_responsible {
             let reprovisioned: Vec<_> = state
                 .records
@@ -151,8 +146,7 @@ impl ServerStore {
                 .map(|(host, _)| host.clone())
                 .collect();
             for host in &reprovisioned {
-                // `Cancelled` removes the operator's request from the record.
-                self.apply(state, host, RecordEvent::Cancelled);
+                self.apply(state, host, RecordEvent::RequestCancelled);
             }
         }
 
@@ -164,7 +158,7 @@ impl ServerStore {
     /// such servers.
     ///
     /// The lost server may have had no valid token, and then the others probably have none either.
-    pub(crate) fn cancel_if_unknown(&self, state: &mut TrackerState, lost: &Identity) {
+    pub(crate) fn cancel_requests_with_unknown_jwt(&self, state: &mut TrackerState, lost: &Identity) {
         if state.has_unknown_jwt_expiry(lost)
             && state.records.get(lost).is_some_and(ServerRecord::is_reprovisioning)
         {
@@ -182,7 +176,7 @@ impl ServerStore {
         let hosts: Vec<_> =
             state.records.requested().iter().filter(|host| select(state, host)).cloned().collect();
         for host in &hosts {
-            self.apply(state, host, RecordEvent::Cancelled);
+            self.apply(state, host, RecordEvent::RequestCancelled);
         }
         hosts.len()
     }

@@ -2,9 +2,9 @@
 //! through the methods of `ServerTracker`.
 //!
 //! This file sends no reprovision request itself. It stores the operator's request in each server's record, and the
-//! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`ReprovisionReceipt`],
-//! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
-//! type names, "call" means a reprovision request.
+//! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a
+//! [`ReprovisionReceipt`], which is based on each server's latest preflight check, and can then poll the
+//! [`ReprovisionProgress`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -168,7 +168,8 @@ pub enum ReprovisionUnavailable {
 }
 
 impl Renewal {
-    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster.
+    /// Refreshes what renewal decisions need, so that this instance can take reprovision requests. Returns false if
+    /// another instance renews for the cluster.
     pub async fn takes_requests(&self) -> Result<bool, ReprovisionUnavailable> {
         if self.settings.servers.is_none() {
             return Err(ReprovisionUnavailable::NoFleetConnection);
@@ -232,7 +233,7 @@ impl Renewal {
 
         let fleet = self.fleet_state(state, &digest);
         // A name without a record is assessed as a running server of which nothing else is known.
-        let unrecorded = ServerRecord::sighted(now);
+        let unrecorded = ServerRecord::seen_running(now);
         let mut accepted = Vec::new();
         for host in hosts {
             let record = state.records.get(host).unwrap_or(&unrecorded);
@@ -272,7 +273,7 @@ impl Renewal {
 
         if !dry_run {
             for (host, request) in accepted {
-                self.store.request(state, host, request);
+                self.store.store_request(state, host, request);
             }
         }
 
@@ -311,18 +312,18 @@ impl Renewal {
     async fn ping_unrecorded(&self, name: &Identity, asked: UnixMillis) {
         let result = self.store.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.fleet_scan.found_running(&mut self.store.lock_mut(), name, None, asked);
+            self.fleet_scan.note_running(&mut self.store.lock_mut(), name, None, asked);
         }
     }
 
     /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
-    /// server is configured, and in `change` afterwards.
+    /// server is configured, and in `provisioning` afterwards.
     pub fn progress(&self, request: i64) -> ReprovisionProgress {
         let digest = self.store.digest();
         let request = UnixMillis(request);
         let now = self.store.now_ms();
-        // A fleet connection is configured, and at least one broker network is reachable.
-        let is_connected = self.store.has_fleet_connection() && self.store.fleet_problem().is_none();
+        let is_connected =
+            self.store.has_fleet_connection() && self.store.fleet_connection_problem().is_none();
         let mut progress = ReprovisionProgress {
             is_blocked: !is_connected || !self.may_reprovision(),
             ..ReprovisionProgress::default()
@@ -335,17 +336,19 @@ impl Renewal {
         let mut stopped = 0;
 
         for (host, record) in state.records.all() {
-            // `is_open`: the server has not been configured for this request yet. `is_met`: it has.
             let is_open = record.request.is_some_and(|open| open.at == request);
-            let is_met = record.change.as_ref().is_some_and(|change| change.request == Some(request));
+            let is_met = record
+                .provisioning
+                .as_ref()
+                .is_some_and(|provisioning| provisioning.request == Some(request));
             if !is_open && !is_met {
                 continue;
             }
 
             let failure = record.failure.as_deref().unwrap_or_default();
-            // Unless the request was forced, the server should also pass an authorization check afterwards. `says` is
-            // its answer.
-            let must_accept = is_met && record.change.as_ref().is_some_and(|change| !change.is_forced);
+            // Unless the request was forced, the server should also pass an authorization check afterwards.
+            let must_accept =
+                is_met && record.provisioning.as_ref().is_some_and(|provisioning| !provisioning.is_forced);
             let says = state.records.authorization_checks.answer(record).map(|answer| answer.says);
             let awaits_authorization = must_accept
                 && may_send_routine_checks
@@ -378,9 +381,8 @@ impl Renewal {
             }
         }
 
-        // `stopped` counts the servers that wait for an
-        // operator to resume renewal. Emergency renewals and forced requests continue despite such a stop, so the
-        // request only counts as stopped if the hold affects all of its waiting servers.
+        // Emergency renewals and forced requests continue while renewal is stopped, so the request only counts as
+        // stopped if all of its waiting servers need an operator.
         let needs_operator =
             stopped > 0 || fleet.pace.wait_reasons.iter().any(FleetWaitReason::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);

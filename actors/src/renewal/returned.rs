@@ -2,41 +2,35 @@
 //! `host/diff.rs` before it sends `configure`.
 //!
 //! Ordinary renewals are limited before the reprovision request is sent, and are never refused here. An emergency
-//! renewal bypasses those limits, because the credentials are about to expire. So it must not receive a change that
-//! has already broken another server, and an untested change goes to one server at a time (*slow start*). A refused
-//! server waits in provisioning mode, where a corrected configuration can still reach it.
-//!
-//! A *change* here is a `ReplyDiff`: what differs between a server's previous and its new configuration. A server is
-//! *in renewal* from its reprovision request until it is back in service. It is *reprovisioning* for the first part of
-//! that time, until it has been configured.
+//! renewal bypasses those limits, because the credentials are about to expire. So it must not receive a diff that has
+//! already broken another server, and an untested diff goes to one server at a time (*slow start*). A refused server
+//! waits in provisioning mode, where a corrected configuration can still reach it.
 
 use quartermaster_proto::choria::Identity;
 
 use super::Renewal;
 use crate::renewal::diffs::ReplyDiff;
-use crate::renewal::failure_limit::KnownBadChange;
+use crate::renewal::failure_limit::KnownBadDiff;
 use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::snapshot::SentParts;
 
 /// Why an emergency renewal doesn't send its new configuration now.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChangeRefusal {
-    /// Each new change has its own slow start, also for servers that have been waiting in provisioning mode.
+    /// Each new diff has its own slow start, also for servers that have been waiting in provisioning mode.
     #[error("the server waits until another server has come back with {0}")]
     SlowStart(ReplyDiff),
     #[error(transparent)]
-    KnownBad(KnownBadChange),
+    KnownBad(KnownBadDiff),
 }
 
 impl Renewal {
     /// How the configuration `new` differs from the server's previous one. `None` unless the server is being renewed.
     pub(crate) fn diff_of(&self, host: &Identity, new: impl FnOnce() -> SentParts) -> Option<ReplyDiff> {
-        // From the record as it was before this attempt: its encrypted snapshot, the diff of its change, and whether
-        // the server has not been configured since its reprovision request.
         let (sealed, earlier, is_reprovisioning) = {
             let records = &self.store.lock().records;
             let record = records.get(host).filter(|record| record.is_in_renewal())?.before_attempt();
-            (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
+            (record.snapshot.clone(), record.provisioning.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
         let old = sealed.and_then(|sealed| self.store.snapshots().open(host, &sealed));
@@ -45,37 +39,34 @@ impl Renewal {
 
         // The server was already configured in this renewal, and is back in provisioning mode without having been in
         // service. Its snapshot has the new configuration, so the diff is empty, but the server is in fact getting the
-        // `earlier` change again.
+        // earlier diff again.
         if diff.is_empty() && !is_reprovisioning { earlier } else { Some(diff) }
     }
 
-    /// Fails if the server must not get this change now. `revision` is the version of the rules or the helper, and of
-    /// our settings, that has produced the change.
+    /// Fails if the server must not get this diff now.
     ///
-    /// A refusal marks the change as *withheld* in the record, so that the waiting server doesn't count as a failed
-    /// renewal.
+    /// A refusal is noted in the record, so that the waiting server doesn't count as a failed renewal.
     pub(crate) fn admit_change(
         &self,
         host: &Identity,
-        change: &ReplyDiff,
+        diff: &ReplyDiff,
         revision: &str,
     ) -> Result<(), ChangeRefusal> {
         let now = self.store.now();
         let state = &mut *self.store.lock_mut();
-        let is_protected =
+        let is_unforced_emergency =
             state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
-        if !is_protected || change.is_empty() {
+        if !is_unforced_emergency || diff.is_empty() {
             return Ok(());
         }
 
-        let refusal = match state.renewal_tally().known_bad(change) {
+        let refusal = match state.renewal_tally().known_bad(diff) {
             Some(known_bad) => ChangeRefusal::KnownBad(known_bad),
-            // The change has already worked in this revision, or no other server is trying it now.
-            None if state.has_room_for_change(revision, change) => return Ok(()),
-            None => ChangeRefusal::SlowStart(change.clone()),
+            None if state.has_room_for_diff(revision, diff) => return Ok(()),
+            None => ChangeRefusal::SlowStart(diff.clone()),
         };
         if !state.records.get(host).is_some_and(ServerRecord::is_withheld) {
-            self.store.apply(state, host, RecordEvent::Withheld(change.clone()));
+            self.store.apply(state, host, RecordEvent::Withheld(diff.clone()));
         }
         Err(refusal)
     }

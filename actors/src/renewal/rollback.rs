@@ -39,7 +39,7 @@ pub(crate) struct RetryTriggers<'a> {
     /// The latest revision of helper and configuration.
     pub revision: &'a str,
     /// When an operator last ran `resume`.
-    pub resumed: UnixMillis,
+    pub resumed_at: UnixMillis,
     /// When the rules' lookup table or our keys last changed.
     pub data_changed: UnixMillis,
 }
@@ -47,7 +47,7 @@ pub(crate) struct RetryTriggers<'a> {
 impl Rollback {
     /// The number of rollbacks that count against the retries. A new revision or `resume` resets it.
     pub(crate) fn failures(&self, triggers: RetryTriggers<'_>) -> usize {
-        if self.revision == triggers.revision && self.at >= triggers.resumed { self.times } else { 0 }
+        if self.revision == triggers.revision && self.at >= triggers.resumed_at { self.times } else { 0 }
     }
 
     /// When the server may be reprovisioned again. `None` if something has to change first.

@@ -1,13 +1,10 @@
 //! Decides from a server's record whether a failed renewal may be rolled back, and finds the snapshot to roll back
 //! to.
 //!
-//! A *rollback* sends a reprovisioned server its previous configuration (its *reply*) again, when no usable new one
-//! can be produced. `host/rollback.rs` asks here, checks the remaining conditions, and carries it out. A stored
-//! configuration may contain secrets, so it is only offered for a server that we have reprovisioned ourselves, and
-//! is not stored for a name that several machines share.
-//!
-//! An attempt replaces the server's record when it gets a slot. `before_attempt()` returns the record from before
-//! that, which still describes the previous configuration, or the record itself if there is no such attempt.
+//! A *rollback* sends a reprovisioned server its previous configuration again, when no usable new one can be produced.
+//! `host/rollback.rs` asks here, checks the remaining conditions, and carries it out. A stored configuration may
+//! contain secrets, so it is only offered for a server that we have reprovisioned ourselves, and is not stored for a
+//! name that several machines share.
 
 use quartermaster_proto::choria::Identity;
 
@@ -38,7 +35,6 @@ impl TrackerState {
         token: Option<&str>,
     ) -> bool {
         let has_its_token = record.credential.token_id.is_none_or(|id| token.map(token_id) == Some(id));
-        // *Retired*: the rules or the helper have shut the server down after a reprovision request.
         let is_settled =
             matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) && !record.is_retired();
 
@@ -85,11 +81,9 @@ impl ServerStore {
         }
 
         Some(RollbackTarget {
-            // The record's `way_back` is the name for which its snapshot was encrypted. It is only set while a
-            // rollback is allowed, and `forbid_rollback` clears it.
             name: record.rollback_identity()?.clone(),
             snapshot: record.snapshot.clone()?,
-            restored: state.orders().restored.seconds(),
+            restored: state.orders().restored_at.seconds(),
         })
     }
 
@@ -115,10 +109,8 @@ impl ServerStore {
     ) -> Rollback {
         let digest = self.digest();
         let state = self.lock();
-        // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
         let revision = state.records.canary_limits().latest(&digest);
 
-        // `failures` returns its `times`, or 0 if the revision has changed or an operator has run `resume` since.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().rollback.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
         Rollback { cause, at: self.now_ms(), revision, times, unreachable_network }

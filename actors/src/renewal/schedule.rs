@@ -8,12 +8,9 @@
 //! Shortly before the expiry, *emergency renewal* begins. If many servers expire together, it begins earlier, by the
 //! *lead time* that is needed to reprovision all of them at `renewal.rate`.
 //!
-//! `renewal.between` is a range of percentages of the credentials' lifetime, and `renewal.rate` is in servers per
-//! minute.
-//!
 //! Two more limits affect the time. `renewal.window` is a recurring maintenance window, for which due servers wait. And
 //! a server can only return to provisioning mode until its provisioning.jwt expires, at
-//! `credential.provisioning_expires`.
+//! `credential.provisioning_jwt_expires`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,12 +29,12 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long the lead times are reused, because computing them visits every record.
 const LEAD_TIMES_KEPT: Duration = Duration::from_secs(30);
 
-/// The CA of an issued certificate, according to a server's record. The order is that of `seen`, and then that of
-/// `expires`, so the greatest is the CA of the latest certificate.
+/// The CA of an issued certificate, according to a server's record. The greatest value is the CA of the latest
+/// certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KnownCa {
     /// When the credential that came with it was issued.
-    seen: UnixSeconds,
+    last_issued_at: UnixSeconds,
     pub expires: UnixSeconds,
 }
 
@@ -119,7 +116,7 @@ impl RenewalSchedule {
     pub(crate) fn add(&mut self, host: &Identity, record: &ServerRecord) {
         let credential = &record.credential;
         if let Some(expires) = credential.ca_expires {
-            let ca = KnownCa { seen: credential.began(), expires };
+            let ca = KnownCa { last_issued_at: credential.began(), expires };
             if self.ca.is_none_or(|known| known < ca) {
                 self.ca = Some(ca);
             }
@@ -169,8 +166,9 @@ impl RenewalSchedule {
     /// too late for this credential or the server's provisioning.jwt.
     fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
         let open = self.settings.window.as_ref()?.next(time)?;
-        let could_return =
-            credential.provisioning_expires.is_none_or(|expires| open.start + self.confirm_within < expires);
+        let could_return = credential
+            .provisioning_jwt_expires
+            .is_none_or(|expires| open.start + self.confirm_within < expires);
 
         (could_return && !self.is_about_to_expire(credential, open.start)).then_some(open)
     }
@@ -232,12 +230,12 @@ impl RenewalSchedule {
         let Some((from, expires)) = self.emergency_from(credential).zip(credential.expires) else {
             return false;
         };
-        expires.since(now) <= expires.since(from) / 2 || self.is_short_of_time(credential, now)
+        expires.since(now) <= expires.since(from) / 2 || self.is_within_lead_time(credential, now)
     }
 
     /// Whether the lead time has begun: so many servers expire with this one or soon after it that reprovisioning has
     /// to start.
-    pub(crate) fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+    pub(crate) fn is_within_lead_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         credential.expires.is_some_and(|expires| expires.since(now) <= self.lead_time(expires))
     }
 
@@ -275,9 +273,7 @@ impl RenewalSchedule {
 
     /// Whether the server may be unable to return once its credential has expired. With an expired certificate, a
     /// server can't connect. What it does with an expired token depends on its version.
-    pub(crate) fn may_lock_out(&self, credential: &ServerCredential) -> bool {
-        // Without tokens, servers use certificates. `returns_by_itself`: Choria enters provisioning mode when it
-        // starts with an expired token.
+    pub(crate) fn expiry_may_lock_out(&self, credential: &ServerCredential) -> bool {
         self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
     }
 
@@ -289,13 +285,14 @@ impl RenewalSchedule {
     /// - A quarter of the time has passed that `ca` had left when it was last seen, and a server could still come back
     ///   before it expires.
     ///
-    /// The renewal updates `seen`. If it has gained nothing, the other servers are therefore blocked again.
+    /// The renewal updates `last_issued_at`. If it has gained nothing, the other servers are therefore blocked again.
     pub(crate) fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
-        let Some(KnownCa { seen, expires }) = self.ca else { return false };
+        let Some(KnownCa { last_issued_at, expires }) = self.ca else { return false };
 
-        let has_better_signer = self.own_ca.is_some_and(|own| own.since >= seen && own.expires > expires);
-        let wait = (expires.since(seen) / 4).max(self.confirm_within);
-        let has_waited = now >= seen + wait;
+        let has_better_signer =
+            self.own_ca.is_some_and(|own| own.since >= last_issued_at && own.expires > expires);
+        let wait = (expires.since(last_issued_at) / 4).max(self.confirm_within);
+        let has_waited = now >= last_issued_at + wait;
         let can_return = now < expires - self.confirm_within;
 
         has_better_signer || (can_return && has_waited)

@@ -3,9 +3,6 @@
 //! The methods here gather the inputs of a decision, and take due servers from the schedule. A due server that is
 //! taken is always scheduled again, so a renewal that is blocked or fails is retried. [`RenewalState`] holds the few
 //! inputs that are only in memory, such as the backoff of each server.
-//!
-//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
-//! the helper adds to it. `PreflightResult` is the result of a preflight check.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -45,8 +42,8 @@ impl ServerRecord {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
     pub(super) fn is_unpredictable(&self, preflight: Option<&PreflightResult>) -> bool {
         // The expiry of its provisioning.jwt, its facts, or whether it can reach the provisioning broker is unknown.
-        let reason = preflight.and_then(|found| found.reason);
-        self.credential.provisioning_expires.is_none()
+        let reason = preflight.and_then(|result| result.reason);
+        self.credential.provisioning_jwt_expires.is_none()
             || matches!(reason, Some(PreflightReason::FactsUnknown | PreflightReason::RouteUnknown))
     }
 
@@ -77,9 +74,8 @@ const fn next_evaluation(
 impl TrackerState {
     /// Gathers the inputs of [`decide`] that concern this server.
     ///
-    /// The record keeps an operator's request until the server is configured, so `request` leaves out one that has been
-    /// sent already. `serves_as` is the name under which the server runs if its configuration has renamed it, and
-    /// several machines may answer to either name.
+    /// The record keeps an operator's request until the server is configured, so one that has been sent already is left
+    /// out. Several machines may answer to either name of a renamed server.
     pub(crate) fn subject<'a>(
         &'a self,
         host: &Identity,
@@ -111,8 +107,8 @@ impl TrackerState {
     /// Gathers the fleet-wide inputs of [`decide`].
     pub(crate) fn fleet_state(&self, digest: &str, is_paused: bool, now: UnixMillis) -> FleetState<'_> {
         let revision = self.records.canary_limits.latest(digest);
-        let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
-        // A change that is suspended, because the server's network is unreachable, doesn't make other servers wait.
+        let RetryTriggers { resumed_at, data_changed, .. } = self.retry_triggers(&revision);
+        // A suspended renewal doesn't make other servers wait.
         let is_unpredictable_in_progress = self.records.reprovisioning().iter().any(|host| {
             self.records.get(host).is_some_and(|record| {
                 record.phase().is_under_way()
@@ -125,7 +121,7 @@ impl TrackerState {
             schedule: &self.records.schedule,
             pace: self.pace(digest, &revision, now),
             revision,
-            resumed,
+            resumed_at,
             data_changed,
             is_paused,
             is_unpredictable_in_progress,
@@ -133,11 +129,10 @@ impl TrackerState {
         }
     }
 
-    /// What may have changed since a rollback, and so allows another retry. The *edition* stands for the inputs that
-    /// all preflight checks share, such as the rules and our keys.
+    /// What may have changed since a rollback, and so allows another retry.
     pub(crate) const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
-        let data_changed = self.records.preflight_results.edition_changed();
-        RetryTriggers { revision, resumed: self.orders().resumed, data_changed }
+        let data_changed = self.records.preflight_results.inputs_changed_at();
+        RetryTriggers { revision, resumed_at: self.orders().resumed_at, data_changed }
     }
 
     /// Decides whether to reprovision this server now. `None` if it has no record.
@@ -159,7 +154,7 @@ impl TrackerState {
     /// Whether the expiry of the server's provisioning.jwt is unknown. The server needs that file to be provisioned
     /// again.
     pub(crate) fn has_unknown_jwt_expiry(&self, host: &Identity) -> bool {
-        self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
+        self.records.get(host).is_none_or(|known| known.credential.provisioning_jwt_expires.is_none())
     }
 
     /// Takes up to `count` due servers that only wait for their turn, beginning with the earliest expiry.
@@ -167,7 +162,7 @@ impl TrackerState {
     /// Every server that is evaluated is scheduled again, in case it gets no new credentials. Servers that are not
     /// responding are returned too, but don't count toward `count`.
     pub(crate) fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
-        // Only the pace is needed, which doesn't depend on a pause (`false`).
+        // Only the pace is needed, which doesn't depend on a pause.
         let pace = self.fleet_state(digest, false, now).pace;
         if pace.wait_reasons.is_empty() {
             self.records.schedule.release_fleet_waiters();
@@ -180,12 +175,12 @@ impl TrackerState {
             && let Some((host, expires)) = self.records.pop_due(now.seconds())
         {
             // Taking a server changes the schedule, which the state of the fleet borrows.
-            let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
+            let RetryTriggers { resumed_at, data_changed, .. } = self.retry_triggers(&revision);
             // The flags are false, because a server that waits for a pause or for another server is in line anyway.
             let fleet = FleetState {
                 schedule: &self.records.schedule,
                 revision: revision.clone(),
-                resumed,
+                resumed_at,
                 data_changed,
                 is_paused: false,
                 pace: pace.clone(),
@@ -209,8 +204,8 @@ impl TrackerState {
 
     /// Makes the renewal loop reconsider a server that it has skipped: at once if it is due, and otherwise at its
     /// regular time.
-    pub(crate) fn plan_again(&mut self, host: &Identity) {
-        self.records.plan_again(host);
+    pub(crate) fn reschedule_renewal(&mut self, host: &Identity) {
+        self.records.reschedule_renewal(host);
         self.wake(&[Waiter::Renewal]);
     }
 
@@ -241,11 +236,10 @@ impl TrackerState {
         self.records.pace.restart_slow_start(now);
     }
 
-    /// Whether another server may receive this change now. A change that has not worked in this revision goes to one
-    /// server at a time. Other changes don't wait for it.
-    pub(crate) fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
-        self.records.pace.has_worked(revision, change)
-            || !self.renewal_tally().changes_on_trial.contains(change)
+    /// Whether another server may receive this diff now. A diff that has not worked in this revision goes to one server
+    /// at a time. Other diffs don't wait for it.
+    pub(crate) fn has_room_for_diff(&self, revision: &str, diff: &ReplyDiff) -> bool {
+        self.records.pace.has_worked(revision, diff) || !self.renewal_tally().diffs_on_trial.contains(diff)
     }
 
     /// Notes that the helper or our keys have failed for a server.
@@ -257,18 +251,18 @@ impl TrackerState {
     pub(crate) fn store_preflight_result(
         &mut self,
         host: &Identity,
-        found: PreflightResult,
+        result: PreflightResult,
         at: UnixMillis,
     ) -> Option<PreflightResult> {
         // The parts of a result on which a renewal decision depends: its failure, and what the renewal would change.
-        let outcome_of = |found: &PreflightResult| (found.reason, found.changes.clone());
-        let new = outcome_of(&found);
-        let old = self.records.preflight_results.insert(host, found, at);
+        let outcome_of = |result: &PreflightResult| (result.reason, result.changes.clone());
+        let new = outcome_of(&result);
+        let old = self.records.preflight_results.insert(host, result, at);
 
-        // The renewal loop may have skipped the server because the old result was a failure, or predicted a change of
-        // its configuration (`is_outdated`) that is known bad.
+        // The renewal loop may have skipped the server because the old result was a failure, or predicted a known bad
+        // diff.
         if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && outcome_of(old) != new) {
-            self.plan_again(host);
+            self.reschedule_renewal(host);
         }
         old
     }

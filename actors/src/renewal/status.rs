@@ -33,18 +33,20 @@ impl RenewalStatus {
         schedule: &RenewalSchedule,
         now: UnixSeconds,
     ) -> Option<Self> {
-        let change = record.change.as_ref();
+        let provisioning = record.provisioning.as_ref();
         // `--force` has to be valid when the renewal starts, and then lasts until its end: the server is out of
         // service, and a forced renewal can't be rolled back. The request leaves the record with `configure`.
-        let is_forced = change.is_some_and(|change| {
-            record.request.map_or(change.is_forced, |request| request.forces(change.started.seconds()))
+        let is_forced = provisioning.is_some_and(|provisioning| {
+            record
+                .request
+                .map_or(provisioning.is_forced, |request| request.forces(provisioning.started.seconds()))
         });
 
         record.is_in_renewal().then(|| Self {
             name: name.clone(),
             is_forced,
             is_emergency: record.is_reprovisioning() && schedule.is_about_to_expire(&record.credential, now),
-            is_failure_foreseen: record.is_reprovisioning() && record.is_foreseen(),
+            is_failure_foreseen: record.is_reprovisioning() && record.is_expected_to_stay_out(),
             may_shut_down: is_forced || record.request.is_some_and(ReprovisionRequest::allows_shutdown),
         })
     }

@@ -3,10 +3,6 @@
 //! `TrackerState::assess` gathers the [`Observations`], and the pure function [`conditions`] evaluates them. As in
 //! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
 //! makes it false, even if the obstacle will only arise on the day of the renewal.
-//!
-//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided`
-//! (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider steps are
-//! valid) and `LastAttempt` (its last provisioning succeeded).
 
 use std::time::Duration;
 
@@ -75,10 +71,10 @@ pub(crate) struct Observations<'a> {
     pub checked_at: Option<UnixSeconds>,
     /// The deployment's files have changed since that check.
     pub is_superseded: bool,
-    /// Renewal is stopped, and the server's change is known bad.
-    pub is_change_stopped: bool,
+    /// Renewal is stopped, and the server would get a known bad diff.
+    pub has_known_bad_diff_during_stop: bool,
     /// A digest of our client identity, unless authorization checks are off.
-    pub checks_as: Option<u64>,
+    pub active_client_identity: Option<u64>,
     /// This instance's own tokens and certificates.
     pub own_credentials: &'a [OwnCredential],
     pub schedule: &'a RenewalSchedule,
@@ -100,11 +96,9 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
-    // `no_gain` says why new credentials would not last longer than the present ones. It is evaluated as of their
-    // expiry, and not as of `due`: after `server_jwt_validity` was shortened, a renewal may gain nothing at `due` and
-    // still gain time later, so it is only delayed.
+    // The gain is evaluated as of the credentials' expiry, and not as of `due`: after `server_jwt_validity` was
+    // shortened, a renewal may gain nothing at `due` and still gain time later, so it is only delayed.
     let last_moment = due.and(record.credential.expires);
-    // The `false` means an automatic renewal, and not one that an operator has requested.
     let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
 
     [
@@ -116,7 +110,7 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
         known
             .preflight(Kind::Decided)
             .blocked_by(server.would_shut_down().then_some(Obstacle::WouldShutDown), now)
-            .blocked_by(known.is_change_stopped.then_some(Obstacle::ChangeIsKnownBad), now),
+            .blocked_by(known.has_known_bad_diff_during_stop.then_some(Obstacle::DiffIsKnownBad), now),
         known
             .preflight(Kind::Signed)
             .blocked_by(no_gain, now)
@@ -127,31 +121,29 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
 }
 
 impl<'a> Observations<'a> {
-    /// What the preflight check says about one condition.
-    ///
-    /// The check's `problems` are all of its failures and unknown results, and `reason` is the most severe one.
-    /// `Kind::of` assigns each reason to a condition. Without a reason, the condition is only true if the check is
-    /// current and has tested the condition with complete input (`observed`).
+    /// What the preflight check says about one condition. Without a problem, the condition is only true if the check is
+    /// current and has tested it with complete input.
     fn preflight(&self, kind: Kind) -> Condition<'a> {
         let not_yet = ConditionState::Unknown(UnknownReason::Preflight(
             PreflightReason::NotChecked,
             "no preflight check has run since the last change",
         ));
-        let Some(found) = self.server.preflight else {
+        let Some(result) = self.server.preflight else {
             return Condition { kind, state: not_yet, observed: None };
         };
 
-        let reasons = found.checks.problems.iter().map(|(reason, detail)| (*reason, detail));
-        let reasons = reasons.chain(found.reason.map(|reason| (reason, &found.detail)));
+        let reasons = result.checks.problems.iter().map(|(reason, detail)| (*reason, detail));
+        let reasons = reasons.chain(result.reason.map(|reason| (reason, &result.detail)));
         // A lookup that failed on an exhausted inventory quota counts as not checked yet, and not as a failure.
-        let mut reasons = reasons.map(|(reason, detail)| (found.checks.for_renewal_forecast(reason), detail));
+        let mut reasons =
+            reasons.map(|(reason, detail)| (result.checks.for_renewal_forecast(reason), detail));
         let state = match reasons.find(|(reason, _)| Kind::of(*reason) == kind) {
             Some((reason, detail)) if reason.is_failure() => {
                 ConditionState::Blocked(Obstacle::Preflight(reason, detail))
             }
             Some((reason, detail)) => ConditionState::Unknown(UnknownReason::Preflight(reason, detail)),
             None if self.is_superseded => not_yet,
-            None if found.checks.observed.contains(&kind) => ConditionState::Met(Support::Preflight),
+            None if result.checks.observed.contains(&kind) => ConditionState::Met(Support::Preflight),
             None => ConditionState::Unknown(UnknownReason::NotObserved),
         };
         Condition { kind, state, observed: self.checked_at }
@@ -162,20 +154,20 @@ impl<'a> Observations<'a> {
     /// 1. If the server has refused our authorization check, the condition is false.
     /// 2. Otherwise the preflight check must have passed, because only it tests the provisioning token.
     /// 3. A recent answer to our authorization check then decides.
-    /// 4. If no such answer is expected, the action policy that the server was sent decides (`is_allowed`), unless the
-    ///    server's last answer contradicts that policy.
+    /// 4. If no such answer is expected, the action policy that the server was sent decides, unless the server's last
+    ///    answer contradicts that policy.
     fn accepts_requests(&self, now: UnixSeconds) -> Condition<'a> {
         use ConditionState::{Met, Unknown};
 
         let preflight = self.preflight(Kind::Obeys);
-        let last = self.server.record.answer;
-        // An answer's `login` is the digest of the client identity that sent the check. So `last` is the latest answer
-        // to anybody's check, and `answer` is the same if the check was ours.
-        let answer = last.filter(|answer| Some(answer.login) == self.checks_as);
+        let last = self.server.record.authorization_result;
+        // An answer's `client_identity` is the digest of the client identity that sent the check. So `last` is the
+        // latest answer to anybody's check, and `answer` is the same if the check was ours.
+        let answer = last.filter(|answer| Some(answer.client_identity) == self.active_client_identity);
         if let Some(refusal) = answer.filter(|answer| answer.says == AuthorizationAnswer::Refuses) {
             return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
         }
-        let Some(found) = self.server.preflight.filter(|_| matches!(preflight.state, Met(_))) else {
+        let Some(result) = self.server.preflight.filter(|_| matches!(preflight.state, Met(_))) else {
             return preflight;
         };
 
@@ -188,8 +180,9 @@ impl<'a> Observations<'a> {
             .filter(|last| matches!(last.says, AuthorizationAnswer::Refuses | AuthorizationAnswer::Unclear));
 
         // Whether the server is expected to have a recent answer to our own check.
-        let is_asked =
-            self.checks_as.is_some() && found.checks.supports_authorization_check && !agrees_with_other;
+        let is_asked = self.active_client_identity.is_some()
+            && result.checks.supports_authorization_check
+            && !agrees_with_other;
         let (state, observed) = match answer.filter(is_recent) {
             Some(answer) if answer.says == AuthorizationAnswer::Allows => {
                 (Met(Support::Answered), Some(answer.at))
@@ -199,7 +192,7 @@ impl<'a> Observations<'a> {
             None if objection.is_some() => {
                 (Unknown(UnknownReason::DidNotAgree), objection.map(|answer| answer.at))
             }
-            None if found.checks.is_allowed => {
+            None if result.checks.is_allowed => {
                 (Met(Support::SentPolicy), Some(self.server.record.credential.issued))
             }
             None => (Unknown(UnknownReason::NotObserved), None),
@@ -208,11 +201,7 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Whether the server's last provisioning succeeded.
-///
-/// `refusal` is the server's refusal of its last reprovision request, and `failure` the reason why it is out of service
-/// or the request failed. An `Absent` server was confirmed, and only went silent later. The time is the start of the
-/// record's phase or the server's last answer, whichever is later.
+/// Whether the server's last provisioning succeeded. An absent server was confirmed, and only went silent later.
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))
@@ -225,7 +214,11 @@ fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     } else {
         ConditionState::Unknown(UnknownReason::NotObserved)
     };
-    Condition { kind: Kind::LastAttempt, state, observed: Some(record.since.max(record.seen).seconds()) }
+    Condition {
+        kind: Kind::LastAttempt,
+        state,
+        observed: Some(record.phase_since.max(record.last_seen).seconds()),
+    }
 }
 
 impl<'a> Condition<'a> {

@@ -1,19 +1,9 @@
 //! Adds up the assessments of all servers into the renewal forecast, [`RenewalForecast`], for the health summary and the
 //! metrics.
 //!
-//! `preflight/forecast/summary.rs` passes each record to [`ForecastCounts::add`], and then calls [`ForecastCounts::finish`]. Each
-//! server is counted for at most one problem.
-//!
-//! An `Assessment` lists the conditions for one server's renewal, each true, false or unknown. A false one has an
-//! `Obstacle`. These terms decide where a server is counted:
-//!
-//! - A `PreflightResult` is the result of a preflight check. It is *stale* (`unrehearsed`) if the server is due for another
-//!   check, and also *superseded* if the rules or other shared inputs have changed since.
-//! - A server is *outdated* if a renewal would change its configuration, and *blocked* if its renewal is due soon and
-//!   would not extend its credentials.
-//! - A *gap* is a condition that is false or unknown for a server that isn't counted for another problem.
-//! - A server is *retired* if the rules or the helper shut it down at a renewal, *locked out* if its credentials
-//!   expired while it was absent, and *silent* if it counts as in service but missed the last fleet scan.
+//! `preflight/forecast/summary.rs` passes each record to [`ForecastCounts::add`], and then calls
+//! [`ForecastCounts::finish`]. Each server is counted for at most one problem. A *gap* is a condition that is false or
+//! unknown for a server that isn't counted for another problem.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,39 +49,38 @@ impl ForecastCounts {
         }
 
         let assessment = state.assess(host, record, now);
-        let is_superseded = state.records.preflight_results.predates_change(host);
+        let is_superseded = state.records.preflight_results.predates_input_change(host);
         self.summary.not_checked += usize::from(state.records.preflight_results.stale().contains(host));
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
-        let Some(found) = assessment.server.preflight else { return };
+        let Some(result) = assessment.server.preflight else { return };
         // Rollback is limited if the server has no verified SSH host key. Decrypting every snapshot for each summary
         // would be too slow, so the preflight check notes this.
-        if is_serving && found.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled() {
+        if is_serving && result.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled()
+        {
             self.summary.limited_rollback += 1;
             self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
         }
 
-        // `for_renewal_forecast` turns a lookup that the inventory has rate-limited into "not checked yet", because
-        // that recovers by itself. `complete` then turns a result without a failure into one, if the assessment has an
-        // obstacle that the preflight check can't detect, such as a refused reprovision request.
-        let found = found.for_renewal_forecast(host.as_str());
-        let found = assessment.complete(&found);
+        // A rate-limited lookup recovers by itself, so it counts as not checked yet. The assessment adds the obstacles
+        // that the preflight check can't detect, such as a refused reprovision request.
+        let result = result.for_renewal_forecast(host.as_str());
+        let result = assessment.add_obstacle_to(&result);
         // A shutdown is no problem if the operator's open reprovision request expects it.
         let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
-        let would_shut_down = found.shuts_down() && !is_shutdown_meant;
+        let would_shut_down = result.shuts_down() && !is_shutdown_meant;
 
-        let is_counted = is_blocked || found.would_fail() || would_shut_down;
-        if is_serving && !assessment.server.is_silent && !is_counted {
-            // Unknown conditions are no gap if the server is already counted as unknown: in `count_result` if its
-            // result has a reason, or in `unrehearsed` if that is superseded.
-            self.count_gap(host, &assessment, found.reason.is_some() || is_superseded);
+        let has_other_problem = is_blocked || result.would_fail() || would_shut_down;
+        if is_serving && !assessment.server.is_silent && !has_other_problem {
+            // Unknown conditions are no gap if the server is already counted as unknown or as not checked yet.
+            self.count_gap(host, &assessment, result.reason.is_some() || is_superseded);
         }
-        self.summary.outdated += usize::from(found.is_outdated());
+        self.summary.outdated += usize::from(result.is_outdated());
 
         // An absent machine is often gone from the inventory too, so its preflight check would be a false alarm.
         if record.phase() != RecordPhase::Absent {
             self.summary.would_shut_down += usize::from(would_shut_down);
-            self.count_result(host, &found, is_superseded);
+            self.count_result(host, &result, is_superseded);
         }
     }
 
@@ -119,9 +108,9 @@ impl ForecastCounts {
 
     /// Counts the server's first false condition, or else its first unknown one.
     fn count_gap(&mut self, host: &Identity, assessment: &Assessment<'_>, is_counted_as_unknown: bool) {
-        // The health summary reports a known bad change with the stop of renewal.
+        // The health summary reports a known bad diff with the stop of renewal.
         let is_gap = |condition: &&Condition<'_>| match condition.status() {
-            ConditionStatus::False => condition.obstacle() != Some(Obstacle::ChangeIsKnownBad),
+            ConditionStatus::False => condition.obstacle() != Some(Obstacle::DiffIsKnownBad),
             ConditionStatus::Unknown => !is_counted_as_unknown,
             ConditionStatus::True => false,
         };
@@ -134,8 +123,8 @@ impl ForecastCounts {
     }
 
     /// Counts the result of the server's preflight check, grouped by its reason.
-    fn count_result(&mut self, host: &Identity, found: &PreflightResult, is_superseded: bool) {
-        match found.result {
+    fn count_result(&mut self, host: &Identity, result: &PreflightResult, is_superseded: bool) {
+        match result.result {
             PreflightOutcome::Same => {
                 self.summary.same += 1;
                 self.summary.same_before_change += usize::from(is_superseded);
@@ -146,9 +135,9 @@ impl ForecastCounts {
             PreflightOutcome::Differs => {}
         }
 
-        let Some(reason) = found.reason else { return };
+        let Some(reason) = result.reason else { return };
         let group = self.reasons.entry(reason).or_insert_with(|| PreflightGroup {
-            preflight: PreflightResult { changes: Vec::new(), ..found.clone() },
+            preflight: PreflightResult { changes: Vec::new(), ..result.clone() },
             hosts: 0,
             names: Vec::new(),
             fix: reason.fix(host.as_str()),

@@ -35,8 +35,7 @@ pub(crate) struct Assessment<'a> {
 }
 
 impl<'a> Assessment<'a> {
-    /// What the renewal loop would do if an operator made this reprovision request. `fleet` has the inputs of that
-    /// decision that are the same for all servers.
+    /// What the renewal loop would do if an operator made this reprovision request.
     pub(crate) fn if_requested(
         &self,
         request: ReprovisionRequest,
@@ -58,19 +57,15 @@ impl TrackerState {
         let server = self.subject(host, record, now);
         let preflight_results = &self.records.preflight_results;
         let schedule = self.records.schedule();
-        // The renewals that have failed or are in progress.
         let tally = self.renewal_tally();
 
         let known = Observations {
             server,
-            checked_at: preflight_results.found_at(host).map(UnixMillis::seconds),
-            // The deployment's files have changed since that preflight check.
-            is_superseded: preflight_results.predates_change(host),
-            // Renewal is stopped, and this server would get a diff with which another one has failed.
-            is_change_stopped: tally.failed() >= self.max_failures() && server.has_known_bad_change(&tally),
-            // A digest of the client identity with which we send authorization checks; `None` if they are off.
-            checks_as: self.records.authorization_checks.checks_as(),
-            // The expiry dates of this instance's own tokens and certificates.
+            checked_at: preflight_results.checked_at(host).map(UnixMillis::seconds),
+            is_superseded: preflight_results.predates_input_change(host),
+            has_known_bad_diff_during_stop: tally.failed() >= self.max_failures()
+                && server.has_known_bad_diff(&tally),
+            active_client_identity: self.records.authorization_checks.active_client_identity(),
             own_credentials: self.own_credentials(),
             schedule,
         };
@@ -79,15 +74,11 @@ impl TrackerState {
             conditions: conditions(&known, now.seconds()),
             out_of_service: self.why_out_of_service(record, now),
             needs_request: schedule.renews_automatically()
-                && record.credential.provisioning_expires.is_none(),
+                && record.credential.provisioning_jwt_expires.is_none(),
         }
     }
 
-    /// Why the server is not running with what we last sent it. The first of these cases applies:
-    ///
-    /// - `LockedOut`: its credentials expired while it was absent. `has_token` is false if we only issue certificates.
-    /// - `OutOfService`: its phase is `Lost`, or it is stuck in provisioning mode after a reprovision request.
-    /// - `Failed`: its record has a failure, and it isn't known to have our configuration, as after a shutdown.
+    /// Why the server is not running with what we last sent it.
     fn why_out_of_service<'a>(&self, record: &'a ServerRecord, now: UnixMillis) -> Option<Obstacle<'a>> {
         if self.is_locked_out(record, now.seconds()) {
             return Some(Obstacle::LockedOut { has_token: self.records.schedule().token_validity.is_some() });

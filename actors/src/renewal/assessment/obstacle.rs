@@ -3,8 +3,6 @@
 //! `renewal/decision.rs`, `conditions.rs` and `servers/networks.rs` detect obstacles. All commands and the web UI take their wording
 //! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
 //! change.
-//!
-//! A server's provisioning.jwt is the token with which it connects in provisioning mode. Renewal doesn't replace it.
 
 use std::fmt;
 
@@ -33,8 +31,8 @@ pub(crate) enum Obstacle<'a> {
     OwnCredentialEnds(&'a str),
     /// The rules or the helper would shut the server down instead of configuring it.
     WouldShutDown,
-    /// Renewal is stopped, and a failed server received the change that this one would get.
-    ChangeIsKnownBad,
+    /// Renewal is stopped, and a failed server received the diff that this one would get.
+    DiffIsKnownBad,
     /// Several running machines answer to the server's name.
     Cloned,
     /// The server's network, which has this name, is not monitored.
@@ -69,7 +67,7 @@ impl Obstacle<'_> {
             Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended => "gains_no_time",
             Self::OwnCredentialEnds(_) => "login_ends",
             Self::WouldShutDown => "shuts_down",
-            Self::ChangeIsKnownBad => "change_is_held",
+            Self::DiffIsKnownBad => "change_is_held",
             Self::NotMonitored(_) => "not_monitored",
             Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => "network_unreachable",
             _ => "failed",
@@ -77,8 +75,6 @@ impl Obstacle<'_> {
     }
 
     /// The reason under which `quartermaster diff` and the metrics list this obstacle. `None` if they have none for it.
-    ///
-    /// `CallRefused` is a refused reprovision request, and `RolledBack` is a rollback.
     pub(crate) const fn as_preflight_reason(self) -> Option<PreflightReason> {
         match self {
             Self::Preflight(reason, _) => Some(reason),
@@ -93,7 +89,7 @@ impl Obstacle<'_> {
             | Self::NotExtended
             | Self::OwnCredentialEnds(_)
             | Self::WouldShutDown
-            | Self::ChangeIsKnownBad
+            | Self::DiffIsKnownBad
             | Self::NotMonitored(_)
             | Self::NetworkUnreachable(_)
             | Self::DestinationUnreachable(_)
@@ -118,7 +114,7 @@ impl Obstacle<'_> {
             Self::SignerEndsFirst => format!("for `jwt_signing_token`: {RENEW_CREDENTIALS_FIX}"),
             Self::CaEndsFirst => "replace the CA, see docs/rotation.md".to_owned(),
             Self::OwnCredentialEnds(key) => expiry_fix(key).to_owned(),
-            Self::ChangeIsKnownBad => {
+            Self::DiffIsKnownBad => {
                 "correct the rules or the helper, then run: quartermaster resume --reason corrected".to_owned()
             }
             Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => {
@@ -165,7 +161,7 @@ impl fmt::Display for Obstacle<'_> {
                 "the rules would shut the server down; if that is intended, run \
                  `quartermaster reprovision NAME --reason REASON` with its exact name"
             }
-            Self::ChangeIsKnownBad => {
+            Self::DiffIsKnownBad => {
                 "renewal is stopped, and other servers failed with the configuration change that this server would \
                  get; see `quartermaster status`"
             }

@@ -4,10 +4,6 @@
 //! Each command has its own method, but all read the same assessment, so their outputs can't contradict each other.
 //! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
 //! `obstacle.rs`.
-//!
-//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided`
-//! (gets a usable configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and
-//! `LastAttempt`.
 
 use std::borrow::Cow;
 
@@ -47,9 +43,7 @@ impl<'a> Assessment<'a> {
 
     /// For `hosts`: the most important reason why the server won't get new credentials when it is due.
     ///
-    /// A server that doesn't run with what we last sent it (`out_of_service`), or is not known to (`is_configured`), is
-    /// not judged by its conditions. `needs_request` says that only an operator's request renews the server, because
-    /// the expiry of its provisioning.jwt is unknown.
+    /// A server that doesn't run with what we last sent it, or is not known to, is not judged by its conditions.
     pub(crate) fn problem(&self) -> Option<Obstacle<'a>> {
         if self.out_of_service.is_some() || !self.server.record.is_configured() {
             return self.out_of_service.or(self.server.network_obstacle);
@@ -74,15 +68,13 @@ impl<'a> Assessment<'a> {
     fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
         let checks = &self.server.preflight?.checks;
         let stored_at = UnixSeconds(checks.stored_at?);
-        // `OtherToken`: the token in the server's provisioning.jwt is not one that we are configured with.
         let has_other_token =
             matches!(condition.obstacle(), Some(Obstacle::Preflight(PreflightReason::OtherToken, _)));
 
         if condition.kind == Kind::Returns || has_other_token {
             return Some(("provisioning.jwt", stored_at));
         }
-        // `reads_facts` lists the conditions whose checks may have read the server's facts. Those were either fetched
-        // from the running server, or stored at its last provisioning.
+        // The facts were either fetched from the running server, or stored at its last provisioning.
         checks.reads_facts.contains(&condition.kind).then(|| match checks.current_facts {
             Some(facts) => ("current facts", UnixMillis(facts.fetched_ms).seconds()),
             None => ("stored facts", stored_at),
@@ -93,21 +85,21 @@ impl<'a> Assessment<'a> {
     pub(crate) fn preflight(&self) -> Cow<'a, PreflightResult> {
         self.server
             .preflight
-            .map_or_else(|| Cow::Owned(PreflightResult::not_yet()), |found| self.complete(found))
+            .map_or_else(|| Cow::Owned(PreflightResult::not_yet()), |result| self.add_obstacle_to(result))
     }
 
     /// Adds an obstacle to a preflight result that has no failure. An obstacle from the last attempt is preferred,
     /// because it is the most informative.
-    pub(super) fn complete<'r>(&self, found: &'r PreflightResult) -> Cow<'r, PreflightResult> {
+    pub(super) fn add_obstacle_to<'r>(&self, result: &'r PreflightResult) -> Cow<'r, PreflightResult> {
         // In reverse, because `LastAttempt` is the last condition.
         let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
         let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
 
-        match failure.filter(|_| !found.would_fail()) {
+        match failure.filter(|_| !result.would_fail()) {
             Some((reason, obstacle)) => {
-                Cow::Owned(PreflightResult::new(Some((reason, obstacle.to_string())), found.changes.clone()))
+                Cow::Owned(PreflightResult::new(Some((reason, obstacle.to_string())), result.changes.clone()))
             }
-            None => Cow::Borrowed(found),
+            None => Cow::Borrowed(result),
         }
     }
 
@@ -120,8 +112,8 @@ impl<'a> Assessment<'a> {
     /// For `reprovision`: what happens to this request. The first of these cases applies:
     ///
     /// 1. A provisioning is in progress that fulfills the request.
-    /// 2. The request is stored, but held by a clone (`is_ambiguous`), an unreachable network, a failed preflight
-    ///    check, a known bad change, or the failure limit.
+    /// 2. The request is stored, but blocked by a clone, an unreachable network, a failed preflight check, a known bad
+    ///    diff, or the failure limit.
     /// 3. The server only has to wait, or can be reprovisioned at once, so the request is planned.
     /// 4. Any other obstacle refuses the request.
     pub(crate) fn request_outcome(
@@ -131,7 +123,6 @@ impl<'a> Assessment<'a> {
         now: UnixMillis,
     ) -> RequestOutcome {
         let would_fail = self.server.preflight.is_some_and(PreflightResult::would_fail) && !request.is_forced;
-        // What the renewal loop would decide if the request were stored.
         let decision = self.if_requested(request, fleet, now);
         let is_stopped = matches!(
             fleet.pace.wait_reason_for(Some(request), now.seconds()),
@@ -153,9 +144,9 @@ impl<'a> Assessment<'a> {
                 because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
             } => RequestOutcome::Blocked(because.to_string()),
             _ if would_fail => RequestOutcome::Blocked(PREFLIGHT_FAILS.to_owned()),
-            RenewalDecision::Blocked {
-                because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned),
-            } => RequestOutcome::Blocked(because.to_string()),
+            RenewalDecision::Blocked { because: because @ (Obstacle::DiffIsKnownBad | Obstacle::Cloned) } => {
+                RequestOutcome::Blocked(because.to_string())
+            }
             // A new request resets the retries after a rollback, so that obstacle ends.
             RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
             | RenewalDecision::Wait { because: WaitReason::Fleet(_), .. }
@@ -173,10 +164,11 @@ impl<'a> Assessment<'a> {
     /// Whether the provisioning that is in progress won't give the server what a request is for.
     ///
     /// That is the case if the server is being rolled back. It is also the case if the server has already been
-    /// configured (`Restarting`), unless a preflight check shows that it would get the `Same` configuration again.
+    /// configured, unless a preflight check shows that it would get the same configuration again.
     fn needs_another_attempt(&self) -> bool {
         let record = self.server.record;
-        let is_up_to_date = self.server.preflight.is_some_and(|found| found.result == PreflightOutcome::Same);
+        let is_up_to_date =
+            self.server.preflight.is_some_and(|result| result.result == PreflightOutcome::Same);
         record.is_rolled_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
     }
 
@@ -190,9 +182,9 @@ impl<'a> Assessment<'a> {
 
         match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
             (RenewalDecision::Blocked { .. }, _)
-                if let Some(found) = server.preflight.filter(|found| found.would_fail()) =>
+                if let Some(result) = server.preflight.filter(|result| result.would_fail()) =>
             {
-                Some(found.detail.clone())
+                Some(result.detail.clone())
             }
             (_, Some(rollback)) => Some(Obstacle::RolledBack(&rollback.cause).to_string()),
             (RenewalDecision::Blocked { because }, _) => Some(because.to_string()),
