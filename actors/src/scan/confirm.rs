@@ -1,20 +1,15 @@
 //! Confirms that a server is back in service after any instance has configured or reprovisioned it.
 //!
-//! The phase in the server's record tracks such a *change*. It goes from `Expected` (only after a reprovision request
-//! or a Choria upgrade) through `Configuring` and `Restarting` to `Serving`. The first three phases are *under way*.
-//! `Returned` is the phase of a reprovisioned server that is stuck in provisioning mode. A change is *own* (`is_own`)
-//! if this instance has started it, and `confirm_within` is the time that a server has to come up.
-//!
 //! This file has two halves:
 //!
-//! - The methods up to `mark_lost` take news from provisioning attempts (`host/`) and from the fleet actor.
-//! - The loop `FleetScanner::confirm_servers` pings each *awaited* server, which is one whose change is unconfirmed.
-//!   A server that answers is confirmed. One that doesn't answer in time becomes `Lost`, and is pinged less and less
-//!   often.
+//! - The methods up to `mark_lost` take news from provisioning attempts (`host/`) and from the scheduler.
+//! - The loop `FleetScanner::confirm_servers` pings each *awaited* server, which is one whose provisioning is
+//!   unconfirmed. A server that answers is confirmed. One that doesn't answer in time becomes `Lost`, and is pinged
+//!   less and less often.
 //!
-//! If the record names a token, as in issuer networks, the reply must be signed with it, because another token
-//! doesn't show that this change has worked. The result of a ping is dropped if the record has changed since it was
-//! sent, and the next ping doesn't wait for it.
+//! If the record names a token, as in issuer networks, the reply must be signed with it, because another token doesn't
+//! show that this provisioning has worked. The result of a ping is dropped if the record has changed since it was sent,
+//! and the next ping doesn't wait for it.
 //!
 //! At first, only the instance that configured a server pings it, so that the instances don't all write its record.
 //! This head start is an eighth of `confirm_within`, limited to 5 to 15 s. After that, any instance may confirm it.
@@ -36,7 +31,7 @@ use crate::discovery::SeenHost;
 use crate::model::{AttemptError, AttemptOutcome, RenewalResult};
 use crate::servers::credential::token_digest;
 use crate::servers::failure::RecordFailure;
-use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
+use crate::servers::record::{LossCause, RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, RunningServers};
 use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
@@ -65,8 +60,7 @@ const MAX_ATTEMPT: Duration = Duration::from_hours(1);
 enum ServerLocation {
     /// The server is in provisioning mode, under this name.
     Waiting(Identity),
-    /// The server was not found in provisioning mode. This is the result of the ping on the fleet connection, in which
-    /// `Silent` means no reply, and `Unknown` a failure that says nothing about the server.
+    /// The server was not found in provisioning mode. This is the result of the ping on the fleet connection.
     Running(PingResult),
 }
 
@@ -74,8 +68,7 @@ enum ServerLocation {
 struct DuePing {
     /// The name in the server's record.
     host: Identity,
-    /// The name under which the server answers once it is in service. Its configuration may have renamed it, and the
-    /// record then has that name in `serves_as`.
+    /// The name under which the server answers once it is in service. Its configuration may have renamed it.
     running: Identity,
     /// The record's version, which every event raises.
     version: i64,
@@ -88,15 +81,12 @@ impl FleetScanner {
     pub(crate) fn expect_restart(&self, host: &Identity) {
         let state = &mut *self.store.lock_mut();
         let awaits_restart = |record: &ServerRecord| {
-            // An earlier attempt ended in `configure_unanswered`, and this one finishes it. `insight` is what the
-            // record notes about why the server may not come back.
+            // An earlier attempt ended in `configure_unanswered`, and this one finishes it.
             let is_resumed = record.phase() == RecordPhase::Restarting
-                && record.insight() == Some(LossInsight::NotRestarted);
+                && record.loss_cause() == Some(LossCause::NotRestarted);
             record.is_in_attempt() || is_resumed
         };
 
-        // `is_in_attempt` means that an attempt of this process is configuring the server. `Configured` moves the
-        // record to `Restarting`.
         if self.store.has_fleet_connection() && state.records.get(host).is_some_and(awaits_restart) {
             self.store.apply(state, host, RecordEvent::Configured);
         }
@@ -115,13 +105,12 @@ impl FleetScanner {
             return;
         }
 
-        // The event moves the record to `Restarting`, which would start the deadline anew. `await_from` sets the start
-        // of the deadline.
+        // The new phase would start the deadline anew.
         let began = state.records.awaited_since(host);
         self.store.apply(state, host, RecordEvent::ConfigureUnanswered);
 
         if let Some(began) = began {
-            state.records.await_from(host, began);
+            state.records.set_awaited_since(host, began);
         }
     }
 
@@ -135,7 +124,7 @@ impl FleetScanner {
             return;
         }
 
-        self.end_change(state, host, outcome, may_be_configured);
+        self.end_provisioning(state, host, outcome, may_be_configured);
         // The server has replied that it is no longer in provisioning mode.
         if *outcome == AttemptOutcome::AlreadyServing {
             let will_be_pinged = self.schedule_ping(state, host);
@@ -150,8 +139,9 @@ impl FleetScanner {
         self.record_reprovision_outcome(state, host, outcome);
     }
 
-    /// Records the result of the change that a provisioning attempt was making, if it got far enough to start one.
-    fn end_change(
+    /// Records the result of the provisioning that an attempt was carrying out, if it got far enough to start
+    /// one.
+    fn end_provisioning(
         &self,
         state: &mut TrackerState,
         host: &Identity,
@@ -183,26 +173,26 @@ impl FleetScanner {
         }
 
         let event = match outcome {
-            // The server upgrades Choria instead of being configured, and is `Expected` in provisioning mode again.
+            // The server upgrades Choria instead of being configured.
             AttemptOutcome::Updating => RecordEvent::Updating,
             _ if is_configured => RecordEvent::Configured,
             // The server was not configured, so the record goes back to what it was before the attempt.
-            _ => RecordEvent::Unchanged,
+            _ => RecordEvent::HadNoEffect,
         };
         self.store.apply(state, host, event);
     }
 
     /// Makes renewal back off after a failed attempt, if the next reprovisioned server may fail in the same way.
     ///
-    /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
-    /// Nor does a configuration that an emergency renewal has withheld.
+    /// A failure that was expected when the server was reprovisioned says nothing about other servers. Nor does a
+    /// configuration that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut TrackerState, host: &Identity, error: &AttemptError) {
         let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
-        let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
+        let is_expected_to_stay_out =
+            requested.is_some_and(|record| record.is_expected_to_stay_out() || record.is_withheld());
         let has_returned_with_bad_token = requested.is_some() && matches!(error, AttemptError::Token { .. });
 
-        // `is_ours`: the cause is the deployment's helper or our own keys.
-        if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
+        if !is_expected_to_stay_out && (error.is_ours() || has_returned_with_bad_token) {
             state.note_failed_attempt(host, error.message(), self.store.now_ms());
         }
     }
@@ -228,7 +218,6 @@ impl FleetScanner {
             RecordPhase::Expected | RecordPhase::Returned
                 if matches!(outcome, AttemptOutcome::ShutDown { .. }) =>
             {
-                // The rules or the helper have decommissioned the server. Its record stays, as `Absent`.
                 self.settings.recorder.host_retired(host.as_str());
                 self.store.apply(state, host, RecordEvent::Retired);
             }
@@ -237,7 +226,6 @@ impl FleetScanner {
                 if is_deferred
                     && record.placement.network.is_some()
                     && self.store.is_network_unreachable(record) => {}
-            // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
             RecordPhase::Expected | RecordPhase::Lost if is_deferred || is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the server is deferred".to_owned());
                 self.store.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
@@ -252,7 +240,7 @@ impl FleetScanner {
         if self.store.is_bound(host) {
             // The name is bound to one host key, but any machine can answer under it. So this only counts once the
             // machine has attested that key, in `machine_admitted`.
-            state.fleet_scan.doubted.insert(host.clone());
+            state.fleet_scan.awaiting_attestation.insert(host.clone());
         } else {
             self.mark_lost_if_unapplied(state, host);
         }
@@ -262,8 +250,8 @@ impl FleetScanner {
     /// [`Self::still_in_provisioning_mode`] postponed.
     pub(crate) fn machine_admitted(&self, host: &Identity) {
         let state = &mut *self.store.lock_mut();
-        let was_doubted = state.fleet_scan.doubted.remove(host);
-        if was_doubted {
+        let awaited_attestation = state.fleet_scan.awaiting_attestation.remove(host);
+        if awaited_attestation {
             self.mark_lost_if_unapplied(state, host);
         }
     }
@@ -280,26 +268,24 @@ impl FleetScanner {
         let state = &mut *self.store.lock_mut();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
         if !self.store.has_fleet_connection() && state.records.phase(host) == Some(RecordPhase::Expected) {
-            // `Unseen` moves the record to `Unverified`, which ends the wait.
-            self.store.apply(state, host, RecordEvent::Unseen);
+            self.store.apply(state, host, RecordEvent::Unverifiable);
         }
     }
 
     /// Handles a lifecycle event that says that a server is running.
     ///
     /// Events can be forged, so an event is only believed if no ping can verify it, and if the server was expected to
-    /// start. Either its record says so, or a running or failed attempt may have configured it (`may_have_left`).
+    /// start. Either its record says so, or a running or failed attempt may have configured it.
     pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.store.lock_mut();
 
-        // `silent` lists the servers that missed the last fleet scan, by the names in their records. The event may be
-        // forged, so the server stays on that list. But if it was in a renewal backoff (`was_resting`), that ends, and
-        // `plan_again` makes the renewal loop reconsider the server and ping it.
+        // The event may be forged, so the server still counts as silent. But its renewal backoff ends, so that the
+        // renewal loop pings it.
         let recorded = state.records.recorded_name(host).clone();
         if state.fleet_scan.silent.contains(&recorded) {
-            let was_resting = state.end_backoff(&recorded);
-            if was_resting {
-                state.plan_again(&recorded);
+            let had_backoff = state.end_backoff(&recorded);
+            if had_backoff {
+                state.reschedule_renewal(&recorded);
             }
         }
 
@@ -320,7 +306,7 @@ impl FleetScanner {
         if is_expected {
             state.fleet_scan.has_seen_restart = true;
             self.assume_in_service(state, host);
-            // No change of this server is in progress, so nothing else would notify the scheduler.
+            // No provisioning of this server is in progress, so nothing else would notify the scheduler.
             if matches!(phase, None | Some(RecordPhase::Serving)) {
                 self.store.tell_scheduler(SeenHost::Confirmed(host.clone()));
             }
@@ -334,10 +320,9 @@ impl FleetScanner {
             // A vacant name was taken from its machine by an operator. That machine may still run, but must not get a
             // record.
             None if state.records.is_full() || self.store.is_vacant(host) => {}
-            // `adopt` keeps this record, which only says that the server runs, in memory without storing it. The next
-            // fleet scan verifies it.
+            // The record stays in memory until the next fleet scan verifies it.
             None if self.store.has_fleet_connection() => {
-                self.store.adopt(state, host, Some(ServerRecord::sighted(self.store.now_ms())));
+                self.store.adopt(state, host, Some(ServerRecord::seen_running(self.store.now_ms())));
             }
             _ => self.store.apply(state, host, RecordEvent::Answered),
         }
@@ -352,8 +337,7 @@ impl FleetScanner {
 
         let host = state.records.recorded_name(running).clone();
         let Some(record) = state.records.get(&host) else { return false };
-        // Whether this instance started the server's latest change.
-        let is_own = self.store.is_own(record);
+        let is_own_provisioning = self.store.is_own_provisioning(record);
         let phase = record.phase();
         // An absent server went silent without a change of ours, so it is not awaited yet.
         if phase == RecordPhase::Absent {
@@ -363,16 +347,15 @@ impl FleetScanner {
             return false;
         }
 
-        // A change that is under way is left to the instance that has made it.
-        if is_own || !phase.is_under_way() {
+        // A provisioning that is under way is left to the instance that has started it.
+        if is_own_provisioning || !phase.is_under_way() {
             state.ping_soon(&host);
         }
         true
     }
 
-    /// Records that a server did not come back after a change.
+    /// Records that a server did not come back after it was configured or reprovisioned.
     fn mark_lost(&self, state: &mut TrackerState, host: &Identity, why: RecordFailure) {
-        // Unlike `is_reprovisioning`, `is_in_renewal` stays true after `configure`, until the server is in service.
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
@@ -380,7 +363,7 @@ impl FleetScanner {
         self.store.apply(state, host, RecordEvent::Lost(why));
         // If we reprovisioned the server without knowing its provisioning.jwt, that token may have been invalid. So
         // the requests for other such servers are canceled.
-        self.store.cancel_if_unknown(state, host);
+        self.store.cancel_requests_with_unknown_jwt(state, host);
     }
 
     /// Pings each awaited server whenever its check is due. Never returns.
@@ -425,17 +408,15 @@ impl FleetScanner {
         let mut next = now + MAX_IDLE;
         let mut due = Vec::new();
 
-        // The closure gets each awaited server whose ping is due or has no time yet. `planned` is the earliest ping
-        // among the others.
-        let planned = self.store.lock_mut().records.plan_checks(now, |host, record, awaited| {
+        let planned = self.store.lock_mut().records.plan_pings(now, |host, record, awaited| {
             let open = (host.clone(), record.version);
             if pinged.contains(&open) {
                 return;
             }
 
-            let at = *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
+            let at = *awaited.next_ping.get_or_insert_with(|| self.next_ping(record, awaited.since));
             if at <= now && pinged.len() < MAX_PINGS {
-                awaited.next_check = None;
+                awaited.next_ping = None;
                 pinged.insert(open);
                 due.push(DuePing {
                     host: host.clone(),
@@ -457,9 +438,9 @@ impl FleetScanner {
             // An attempt of this process is running, and reports its own end.
             RecordPhase::Configuring if record.is_in_attempt() => MAX_ATTEMPT,
             // Another instance is configuring the server, and its provider steps, such as for DNS, may be slow.
-            RecordPhase::Configuring if !self.store.is_own(record) => 2 * confirm_within,
-            _ if self.store.is_own(record) => confirm_within,
-            // The instance that made the change gets to record the loss first.
+            RecordPhase::Configuring if !self.store.is_own_provisioning(record) => 2 * confirm_within,
+            _ if self.store.is_own_provisioning(record) => confirm_within,
+            // The instance that started the provisioning gets to record the loss first.
             _ => confirm_within + PING_EVERY,
         };
 
@@ -467,15 +448,15 @@ impl FleetScanner {
     }
 
     /// When to ping a server that has been in its phase since `since`.
-    fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
+    fn next_ping(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             // Without the fleet connection there is nothing to ping, and only the check at the deadline matters.
             _ if !self.store.has_fleet_connection() => MAX_ATTEMPT,
-            RecordPhase::Expected if self.store.is_own(record) => PING_EXPECTED_EVERY,
+            RecordPhase::Expected if self.store.is_own_provisioning(record) => PING_EXPECTED_EVERY,
             // The longer a server is stuck or lost, the less often it is pinged.
             RecordPhase::Returned => (since.elapsed() / 8).clamp(PING_EXPECTED_EVERY, MAX_RETURNED_INTERVAL),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
-            RecordPhase::Configuring | RecordPhase::Restarting if !self.store.is_own(record) => {
+            RecordPhase::Configuring | RecordPhase::Restarting if !self.store.is_own_provisioning(record) => {
                 let head_start = (self.settings.canary.confirm_within / 8).min(HEAD_START);
                 head_start.saturating_sub(since.elapsed()).max(PING_EVERY)
             }
@@ -483,8 +464,8 @@ impl FleetScanner {
         };
 
         // Before the deadline, one check falls on it, so that a loss is noticed on time. After the deadline, checks
-        // follow at the regular interval (`is_concluded`). The exception is an overdue change without pings, which is
-        // checked at once, because its next regular check would be an hour away.
+        // follow at the regular interval. The exception is an overdue provisioning without pings, which is checked at
+        // once, because its next regular check would be an hour away.
         let now = Instant::now();
         let deadline = self.deadline(record, since);
         let is_concluded =
@@ -524,7 +505,7 @@ impl FleetScanner {
         // A deployment can have several broker networks. While we can't reach the server's, no deadline passes.
         let is_network_unreachable = self.store.is_network_unreachable(record);
         let is_late = sent >= self.deadline(record, since) && !is_network_unreachable;
-        // An answer with another token doesn't show that this change has worked.
+        // An answer with another token doesn't show that this provisioning has worked.
         let is_serving = match &found {
             ServerLocation::Running(PingResult::Answered { token, .. }) => {
                 record.token.is_none() || record.token == token.as_deref().map(token_digest)
@@ -538,13 +519,12 @@ impl FleetScanner {
                     let failure = RecordFailure::other("it waits in provisioning mode");
                     self.store.apply(state, host, RecordEvent::Returned(failure));
                 }
-                // The scheduler queues the server for an attempt.
                 self.store.tell_scheduler(SeenHost::Returned(name));
             }
             // The ping itself failed, so the deadline restarts. After an outage, the server needs time to reconnect
             // too.
             (ServerLocation::Running(PingResult::Unknown), _) if phase.is_under_way() => {
-                state.records.await_from(host, Instant::now());
+                state.records.set_awaited_since(host, Instant::now());
             }
             (ServerLocation::Running(PingResult::Unknown), _) => {}
             // A server keeps running for a few seconds after a reprovision request, so a reply means nothing yet. The
@@ -552,7 +532,7 @@ impl FleetScanner {
             (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_attempt() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_reprovisioning() => {
-                // The server still runs at the deadline. This reverts its record, and postpones its renewal.
+                // The server still runs at the deadline.
                 self.store.reprovision_refused(
                     state,
                     host,
@@ -576,24 +556,26 @@ impl FleetScanner {
         self.update_suspension(state, host, is_network_unreachable);
     }
 
-    /// Suspends a change while the server's network is unreachable. A suspended change gives up its canary slot and
-    /// counts against no limit, so that the other networks can continue.
+    /// Suspends a provisioning while the server's network is unreachable. A suspended provisioning gives up its canary
+    /// slot and counts against no limit, so that the other networks can continue.
     fn update_suspension(&self, state: &mut TrackerState, host: &Identity, is_network_unreachable: bool) {
         let Some(record) = state.records.get(host).filter(|record| record.phase().is_under_way()) else {
             return;
         };
 
-        // Leave the record to the instance that made the change, which may still reach the network. If that instance
-        // were running, it would have recorded a result by this time.
-        let is_abandoned = self.store.now_ms().since(record.since) > 2 * self.settings.canary.confirm_within;
-        let may_change =
-            (self.store.is_own(record) || is_abandoned) && record.change.is_some() && !record.is_in_attempt();
+        // Leave the record to the instance that started the provisioning, which may still reach the network. If that
+        // instance were running, it would have recorded a result by this time.
+        let is_abandoned =
+            self.store.now_ms().since(record.phase_since) > 2 * self.settings.canary.confirm_within;
+        let may_change = (self.store.is_own_provisioning(record) || is_abandoned)
+            && record.provisioning.is_some()
+            && !record.is_in_attempt();
         if may_change && record.is_suspended() != is_network_unreachable {
             self.store.apply(state, host, RecordEvent::Suspended(is_network_unreachable));
         }
         // Restart the deadline, so that the server has its full time once the network is reachable again.
         if is_network_unreachable {
-            state.records.await_from(host, Instant::now());
+            state.records.set_awaited_since(host, Instant::now());
         }
     }
 
@@ -606,7 +588,7 @@ impl FleetScanner {
         if self.store.has_fleet_connection() {
             self.mark_lost(state, host, why);
         } else {
-            self.store.apply(state, host, RecordEvent::Unseen);
+            self.store.apply(state, host, RecordEvent::Unverifiable);
         }
     }
 
@@ -622,15 +604,15 @@ impl FleetScanner {
     }
 }
 
-/// Pings a server. If it is expected in provisioning mode, it is pinged there first (`ping_waiting`), because discovery
-/// doesn't run during a pause. A renamed server may be there under either name.
+/// Pings a server. If it is expected in provisioning mode, it is pinged there first, because discovery doesn't run
+/// during a pause. A renamed server may be there under either name.
 async fn locate(store: &ServerStore, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
     let DuePing { host, running, version, phase } = ping;
 
     if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
         let former_name = (host != running).then_some(host);
         for name in std::iter::once(running).chain(former_name) {
-            match servers.ping_waiting(name).await {
+            match servers.ping_in_provisioning_mode(name).await {
                 PingResult::Answered { .. } => return ServerLocation::Waiting(name.clone()),
                 PingResult::Unknown => return ServerLocation::Running(PingResult::Unknown),
                 PingResult::Silent => {}

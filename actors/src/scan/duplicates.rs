@@ -4,9 +4,6 @@
 //! often it is a cloned VM. Each provisioning attempt starts a [`DuplicateCheck`] and then follows the configured
 //! [`DuplicatePolicy`]. Renewal removes a duplicate before it reprovisions the original, and so does the command
 //! `reject`. `reject` only shuts a machine down while the original answers, so it can't hit the only one.
-//!
-//! A name is *vacant* from when an operator takes it from a machine until the next machine is admitted. Whatever runs
-//! under a vacant name is its former owner, and does not count as an original.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,11 +72,11 @@ impl DuplicateCheck {
         if self.is_early
             && let Some(ping) = &self.ping
         {
-            while !ping.is_finished() && !fleet_scan.store.lock().fleet_scan.was_taken() {
+            while !ping.is_finished() && !fleet_scan.store.lock().fleet_scan.has_completed_own_scan() {
                 sleep(FIRST_SCAN_POLL).await;
             }
             let state = fleet_scan.store.lock();
-            self.is_known |= !state.fleet_scan.was_taken() || state.records.get(host).is_some();
+            self.is_known |= !state.fleet_scan.has_completed_own_scan() || state.records.get(host).is_some();
         }
 
         // Nothing answers for a new name, so waiting would delay every new server by the ping's timeout.
@@ -134,16 +131,14 @@ impl FleetScanner {
     /// Pings for a duplicate that would block this server's renewal. A duplicate that `remove_duplicate` has decided
     /// to tolerate counts as silent.
     pub(crate) async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
-        // `contested` has the names of tolerated duplicates, until the original has left the phase `expected`.
-        let is_tolerated = self.store.lock().fleet_scan.contested.contains(host);
-        if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
+        let is_tolerated = self.store.lock().fleet_scan.tolerated_duplicates.contains(host);
+        if is_tolerated { PingResult::Silent } else { servers.ping_in_provisioning_mode(host).await }
     }
 
     /// Starts checking whether a machine in provisioning mode is a duplicate.
     pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
-        // `was_taken`: this instance has completed a fleet scan of its own.
-        let is_early = !self.store.lock().fleet_scan.was_taken();
+        let is_early = !self.store.lock().fleet_scan.has_completed_own_scan();
 
         let state = self.store.lock();
         let record = state.records.get(state.records.recorded_name(host));
@@ -178,7 +173,7 @@ impl FleetScanner {
             && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
 
-    /// Pings the name as a running server, and on an answer starts `found_original` in the background.
+    /// Pings the name as a running server, and on an answer starts `report_if_duplicate` in the background.
     ///
     /// `version` is that of the name's record, which grows with each update. A name with a record gets two tries.
     async fn look_for_original(
@@ -194,7 +189,7 @@ impl FleetScanner {
         }
 
         if matches!(original, PingResult::Answered { .. }) {
-            spawn(self.found_original(servers, host, version));
+            spawn(self.report_if_duplicate(servers, host, version));
         }
         original
     }
@@ -216,10 +211,8 @@ impl FleetScanner {
         }
     }
 
-    /// Whether former owners of this name may also answer its pings.
-    ///
-    /// A name has an `addressee` if it has passed from one machine to another. A ping can only exclude former owners by
-    /// the server's *mark*: a part of its host key attestation on which a request can filter.
+    /// Whether former owners of this name may also answer its pings, because no mark in its facts tells the owner
+    /// apart.
     fn former_owners_may_answer(&self, running: &Identity) -> bool {
         self.store.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
@@ -228,13 +221,13 @@ impl FleetScanner {
     ///
     /// `version` is that of the record before the ping. If it has changed, a slow broker may have delivered the ping
     /// after we provisioned the machine, so the reply doesn't show that there is an original.
-    async fn found_original(
+    async fn report_if_duplicate(
         self: Arc<Self>,
         servers: Arc<dyn RunningServers>,
         host: Identity,
         version: Option<i64>,
     ) {
-        let waiting = servers.ping_waiting(&host).await;
+        let waiting = servers.ping_in_provisioning_mode(&host).await;
 
         let state = &mut *self.store.lock_mut();
         match waiting {
@@ -247,8 +240,7 @@ impl FleetScanner {
                     self.store.note_clones(state, clones);
                 }
             }
-            // No machine with this name is in provisioning mode after all. `Elsewhere` tells the `Scheduler` that the
-            // server is provisioned already, which takes it out of the queue.
+            // No machine with this name is in provisioning mode after all, so the scheduler drops it from the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
                 self.store.tell_scheduler(SeenHost::Elsewhere(host));
             }
@@ -260,7 +252,8 @@ impl FleetScanner {
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
         let running = self.store.lock().records.running_name(host);
-        let (original, duplicate) = tokio::join!(self.store.ping(&running), servers.ping_waiting(host));
+        let (original, duplicate) =
+            tokio::join!(self.store.ping(&running), servers.ping_in_provisioning_mode(host));
 
         // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
         let is_in_renewal = self.store.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
@@ -272,7 +265,7 @@ impl FleetScanner {
             (_, PingResult::Silent) => Ok(false),
             (PingResult::Answered { .. }, _) if !self.store.is_vacant(host) => {
                 self.settings.recorder.duplicate_rejected(host.as_str());
-                servers.shut_down_waiting(host).await.map_err(RejectError::Refused)?;
+                servers.shut_down_in_provisioning_mode(host).await.map_err(RejectError::Refused)?;
                 Ok(true)
             }
             _ => Err(RejectError::NoOriginal),
@@ -284,7 +277,7 @@ impl FleetScanner {
         let Some(servers) = &self.settings.servers else { return false };
 
         for _ in 0..STOP_TRIES {
-            if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
+            if matches!(servers.ping_in_provisioning_mode(host).await, PingResult::Silent) {
                 return true;
             }
             sleep(STOP_CHECK_EVERY).await;
@@ -307,7 +300,7 @@ impl FleetScanner {
         }
 
         // Tolerate the duplicate: the provisioning attempt picks the machine with the bound host key.
-        self.store.lock_mut().fleet_scan.contested.insert(host.clone());
+        self.store.lock_mut().fleet_scan.tolerated_duplicates.insert(host.clone());
         Ok(())
     }
 

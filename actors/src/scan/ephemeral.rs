@@ -61,7 +61,7 @@ impl FleetScanner {
     /// Pings one machine. Frees its name after one interval of silence, and forgets it after `FORGET_AFTER`
     /// intervals.
     async fn check_ephemeral(&self, admissions: &Admissions, name: &Identity, key: &MachineKey) {
-        if !self.stays_silent(name).await {
+        if !self.ping_and_track_silence(name).await {
             return;
         }
 
@@ -73,13 +73,11 @@ impl FleetScanner {
             return;
         }
 
-        // Lets other ephemeral machines take the name. False if they could already.
         let is_newly_reclaimable = admissions.mark_reclaimable(name, key);
         if is_newly_reclaimable {
             let state = &mut *self.store.lock_mut();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
-                // This moves the record to `Absent`.
-                self.store.apply(state, name, RecordEvent::Silent);
+                self.store.apply(state, name, RecordEvent::WentAbsent);
             }
             // Drop any machine that was refused this name from the queue, so that the next discovery finds it and
             // admission checks it again.
@@ -90,20 +88,16 @@ impl FleetScanner {
             return;
         }
 
-        // `release` ends the binding to the host key, and keeps the name's entry for one more interval. If JetStream
-        // fails, the next round tries again.
+        // The name's entry is kept for one more interval. If JetStream fails, the next round tries again.
         let released = admissions.release(name, key, seconds(interval)).await;
         if released == Ok(true) {
             self.settings.recorder.ephemeral_forgotten(name.as_str());
-            // Deletes the record and the server's history, like the command `forget`.
             self.store.erase(name);
         }
     }
 
     /// Pings the machine, and returns whether it is certainly silent. Any other result resets its period of silence.
-    async fn stays_silent(&self, name: &Identity) -> bool {
-        // A configuration can rename its server. The server answers under its `running_name`, and its record is kept
-        // under its `recorded_name`.
+    async fn ping_and_track_silence(&self, name: &Identity) -> bool {
         let running = self.store.lock().records.running_name(name);
         let result = self.store.ping(&running).await;
 
@@ -124,10 +118,9 @@ impl FleetScanner {
 
     /// Pings a silent machine one last time, because another machine is about to take its name.
     pub(crate) async fn look_for_ephemeral(&self, name: &Identity) {
-        // The name as its owner spells it, if other machines may take it. The case may differ from `name`.
         let owner = self.store.admissions().and_then(|admissions| admissions.reclaimable_name(name));
         if let Some(owner) = owner.filter(|_| self.store.has_fleet_connection()) {
-            self.stays_silent(&owner).await;
+            self.ping_and_track_silence(&owner).await;
         }
     }
 

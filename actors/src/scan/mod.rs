@@ -13,7 +13,7 @@
 //!
 //! The submodules add methods to `FleetScanner`:
 //!
-//! - `confirm` pings single servers after a change, until they are in service.
+//! - `confirm` pings single servers after their provisioning, until they are in service.
 //! - `duplicates` handles two machines with one name.
 //! - `removed` and `ephemeral` drop the records of machines that have lost their names.
 //! - `shared` lets one instance of a cluster scan for all.
@@ -61,8 +61,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(10);
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
 /// How long an absent server's record is kept after its credentials expire, unless their lifetime was shorter.
 const KEEP_ABSENT: Duration = Duration::from_hours(30 * 24);
-/// Allows for clock skew: a change that another instance has dated up to this long before our request may really have
-/// happened after the reply.
+/// Allows for clock skew: a provisioning that another instance has dated up to this long before our request may really
+/// have happened after the reply.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 256;
@@ -87,7 +87,6 @@ pub enum ScanError {
 /// A server that has been silent long enough to be absent.
 pub(crate) struct MissingServer {
     host: Identity,
-    /// The name under which the server answers, which differs from `host` if its configuration has renamed it.
     running: Identity,
 }
 
@@ -136,8 +135,8 @@ impl FleetScanner {
         }
         {
             let fleet_scan = &mut self.store.lock_mut().fleet_scan;
-            // Renewal waits for the first scan. `was_taken` is already true if only this task has restarted.
-            fleet_scan.is_first_pending = !fleet_scan.was_taken();
+            // Renewal waits for the first scan, unless only this task has restarted.
+            fleet_scan.is_first_scan_pending = !fleet_scan.has_completed_own_scan();
         }
 
         // Not being connected yet is no reason for a warning.
@@ -190,7 +189,6 @@ impl FleetScanner {
             };
             report = tokio::select! {
                 () = due => None,
-                // The last scan has turned out to have lost replies.
                 () = self.rescan_due() => None,
                 report = self.next_report(), if !has_failed => report,
             };
@@ -216,15 +214,15 @@ impl FleetScanner {
     /// Runs one regular scan, records its error, and publishes a complete result to the other instances.
     async fn run_regular_scan(&self) {
         let began = self.store.now_ms();
-        let counted = self.scan_and_mark_absent(ScanScope::AllNetworks, began).await;
+        let scanned = self.scan_and_mark_absent(ScanScope::AllNetworks, began).await;
         {
             let fleet_scan = &mut self.store.lock_mut().fleet_scan;
             fleet_scan.began = began;
-            fleet_scan.is_first_pending = false;
-            fleet_scan.error = counted.as_ref().err().map(ToString::to_string);
+            fleet_scan.is_first_scan_pending = false;
+            fleet_scan.error = scanned.as_ref().err().map(ToString::to_string);
         }
 
-        if let Ok(coverage) = counted
+        if let Ok(coverage) = scanned
             && self.scan_loss().is_none()
             && let Err(error) = self.publish_scan_report(began, &coverage).await
         {
@@ -257,11 +255,11 @@ impl FleetScanner {
             let may_have_answered = self.may_have_lost_reply(&host);
             let state = &mut *self.store.lock_mut();
             match result {
-                PingResult::Answered { .. } => self.found_running(state, &host, None, began),
+                PingResult::Answered { .. } => self.note_running(state, &host, None, began),
                 // During the ping, another reply may have ended the silence, or the scan may have turned out to be
                 // incomplete. In either case, the server may be running.
                 PingResult::Silent if state.fleet_scan.silent.contains(&host) && !may_have_answered => {
-                    self.found_absent(state, &host);
+                    self.mark_absent(state, &host);
                 }
                 PingResult::Silent | PingResult::Unknown => {}
             }
@@ -280,12 +278,10 @@ impl FleetScanner {
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
     pub(crate) async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, ScanError> {
         let began = self.store.now_ms();
-        // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
-        // nothing. `newly_located` has the network in which each server answered whose network was unknown.
         let JoinedScan { found, coverage, incomplete, quiet, newly_located } =
             self.scan_networks(scope, began).await?;
         // A removed or replaced machine may still answer, and must not count for the name's record.
-        let found = self.without_ousted(found, &coverage).await;
+        let found = self.without_former_owners(found, &coverage).await;
 
         if let Some(example) = found.duplicate_names.first() {
             self.settings.recorder.names_shared(example.as_str(), found.duplicate_names.len());
@@ -296,7 +292,7 @@ impl FleetScanner {
         for (name, credential) in found.running {
             let state = &mut *self.store.lock_mut();
             let host = state.records.recorded_name(&name).clone();
-            self.found_running(state, &host, credential, began);
+            self.note_running(state, &host, credential, began);
             if let Some(network) = newly_located.get(&name) {
                 self.store.assign_network(state, &host, network);
             }
@@ -307,7 +303,6 @@ impl FleetScanner {
         let state = &mut *self.store.lock_mut();
         state.networks.scanned.extend(coverage.networks.iter().cloned().chain(incomplete));
         match (scope, &found.loss) {
-            // `false`: this is our own scan, and not another instance's report.
             (ScanScope::AllNetworks, None) => state.note_fleet_scan(false),
             (ScanScope::AllNetworks, Some(_)) => state.note_incomplete_scan(),
             (ScanScope::FailedNetworks, _) => {}
@@ -322,11 +317,11 @@ impl FleetScanner {
     /// Whether any server in this network should have answered a scan that started at `began`.
     fn expects_answers(&self, network: &NetworkName, began: UnixMillis) -> bool {
         let is_expected = |record: &ServerRecord| match record.phase() {
-            RecordPhase::Serving => record.since < began,
-            // These servers may be running: they would also seem silent if we could not hear them.
-            // A retired server is one that we have shut down. A lost one without a change fell silent after its expiry.
+            RecordPhase::Serving => record.phase_since < began,
+            // These servers may be running: they would also seem silent if we could not hear them. A retired server is
+            // one that we have shut down. A lost one without a provisioning fell silent after its expiry.
             RecordPhase::Absent => !record.is_retired(),
-            RecordPhase::Lost => record.change.is_none(),
+            RecordPhase::Lost => record.provisioning.is_none(),
             _ => false,
         };
         let may_be_gone =
@@ -348,7 +343,7 @@ impl FleetScanner {
     /// The reply is ignored if it may be older than the record, if a new record doesn't fit, or if an operator has
     /// removed the machine. Otherwise a token that contradicts the record replaces the record. Without such a token,
     /// the record's phase decides what the reply means.
-    pub(crate) fn found_running(
+    pub(crate) fn note_running(
         &self,
         state: &mut TrackerState,
         host: &Identity,
@@ -359,42 +354,40 @@ impl FleetScanner {
         if was_silent {
             // Renewal skipped the server while it was silent, so schedule it again.
             state.end_backoff(host);
-            state.plan_again(host);
+            state.reschedule_renewal(host);
         }
 
         let known = state.records.get(host);
-        // The reply may predate a change that is in progress, or that started after the ping.
-        let may_be_stale = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
+        // The reply may predate a provisioning that is in progress, or that started after the ping.
+        let may_be_stale =
+            known.is_some_and(|known| known.phase().is_under_way() || known.phase_since > asked);
         let lacks_room = known.is_none() && state.records.is_full();
         if may_be_stale || lacks_room || self.store.is_removed(host) {
             return;
         }
 
         let is_cloned = state.is_cloned(host);
-        // The token of the reply, if the record doesn't describe it. `Discovered` then starts the record afresh.
+        // The token of the reply, if the record doesn't describe it.
         let other = credential
             .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)))
-            .map(|shown| self.store.with_lost_details(known, shown));
-        // A record from a backup is in doubt until its server shows the recorded token. `Verified` ends the doubt.
+            .map(|shown| self.store.with_provisioning_jwt_expiry(known, shown));
+        // A record from a backup is in doubt until its server shows the recorded token.
         let verifies_restored_record = known.zip(credential).is_some_and(|(known, shown)| {
             state.may_be_outdated(known) && known.credential.is_same_as(&shown)
         });
         let phase = known.map(ServerRecord::phase);
 
         if verifies_restored_record && other.is_none() {
-            self.store.apply(state, host, RecordEvent::Verified);
+            self.store.apply(state, host, RecordEvent::TokenVerified);
         }
         match (other, phase) {
-            (Some(credential), _) => self.store.apply(state, host, RecordEvent::Discovered(credential)),
-            // A *sighted* record only says that the server is running. It is kept in memory and never stored.
+            (Some(credential), _) => self.store.apply(state, host, RecordEvent::OtherTokenShown(credential)),
             (None, None) => {
-                self.store.adopt(state, host, Some(ServerRecord::sighted(self.store.now_ms())));
+                self.store.adopt(state, host, Some(ServerRecord::seen_running(self.store.now_ms())));
             }
-            // `confirm` moves the record to `Serving`. It is `Unverified` if the instance that configured the server
-            // had no fleet connection to confirm it.
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
-            // The server has been out of service since we changed it. Only a direct ping shows whether it has the
-            // token that we issued in that change.
+            // The server has been out of service since we last provisioned it. Only a direct ping shows whether it has
+            // the token that we issued then.
             (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => state.ping_soon(host),
             (None, Some(_)) => state.records.note_answer(host, self.store.now_ms()),
         }
@@ -413,22 +406,21 @@ impl FleetScanner {
         let mut missing = Vec::new();
         let mut gone = Vec::new();
 
-        // A silence that was loaded from the journal may predate a change that another instance has made since.
+        // A silence that was loaded from the journal may predate a provisioning that another instance has started since.
         let records = &state.records;
         state
             .fleet_scan
             .silent
-            .retain(|host, since| records.get(host).is_some_and(|record| record.since <= since));
+            .retain(|host, since| records.get(host).is_some_and(|record| record.phase_since <= since));
 
         for (host, record) in state.records.all() {
-            let has_changed_meanwhile = record.since >= began;
+            let has_changed_meanwhile = record.phase_since >= began;
             if running.contains(host) || has_changed_meanwhile || !state.is_covered(record, coverage) {
                 continue;
             }
 
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
-                    // `note` returns when the silence began, which may be an earlier scan.
                     let since = state.fleet_scan.silent.note(host, began);
                     if began.since(since) >= self.store.scan_interval() {
                         missing.push(MissingServer {
@@ -448,14 +440,13 @@ impl FleetScanner {
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
             self.store.replace(state, &host, None);
-            // This makes the scheduler drop the name from its roster too.
             self.store.tell_scheduler(SeenHost::Elsewhere(host));
         }
         missing
     }
 
     /// Handles a missing server that has not answered its ping either.
-    fn found_absent(&self, state: &mut TrackerState, host: &Identity) {
+    fn mark_absent(&self, state: &mut TrackerState, host: &Identity) {
         let record = state.records.get(host);
         let expires = record.and_then(|record| record.credential.expires);
         let has_expired_first = match (expires, state.fleet_scan.silent.since(host)) {
@@ -469,8 +460,7 @@ impl FleetScanner {
             self.store.apply(state, host, RecordEvent::Expired);
         } else if record.is_some_and(ServerRecord::is_stored) {
             self.settings.recorder.host_absent(host.as_str());
-            // This moves the record to `Absent`.
-            self.store.apply(state, host, RecordEvent::Silent);
+            self.store.apply(state, host, RecordEvent::WentAbsent);
         } else {
             // The record only said that the server was running, so it is dropped.
             self.store.adopt(state, host, None);
@@ -487,19 +477,19 @@ fn has_other_token(
 ) -> bool {
     // A newer token means that somebody else has provisioned the server. Our own tokens are signed just before their
     // record is written.
-    let is_newer = known.is_only_sighted() || known.credential.issued < shown.issued;
+    let is_newer = known.is_only_seen_running() || known.credential.issued < shown.issued;
 
     // Any other token means that the machine has reverted to an earlier state, for example to a disk snapshot. That
     // only follows if the server should have had the recorded token when it replied, and the reply can't be from a
     // clone, which is another machine with the same name.
-    let is_settled = known.is_configured() && known.since + CLOCK_TOLERANCE < asked && !is_cloned;
+    let is_settled = known.is_configured() && known.phase_since + CLOCK_TOLERANCE < asked && !is_cloned;
     is_newer || (is_settled && known.credential.token_id.is_some() && !known.credential.is_same_as(shown))
 }
 
-/// Until when the record of an absent server is kept. `life` is the whole lifetime of its credentials.
+/// Until when the record of an absent server is kept.
 fn kept_until(record: &ServerRecord) -> UnixSeconds {
     match record.credential.expires.zip(record.credential.life()) {
         Some((expires, life)) => expires + life.min(KEEP_ABSENT),
-        None => record.since.seconds() + KEEP_ABSENT,
+        None => record.phase_since.seconds() + KEEP_ABSENT,
     }
 }

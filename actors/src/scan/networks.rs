@@ -47,9 +47,6 @@ pub(super) struct JoinedScan {
 
 impl FleetScanner {
     /// Scans the networks in `scope`, and records each network's error. Fails only if no network could be scanned.
-    ///
-    /// `began` is the start of the scan. `connections` yields each monitored network with its connection, and
-    /// `network_problem` says why one of several networks is unreachable.
     pub(super) async fn scan_networks(
         &self,
         scope: ScanScope,
@@ -139,7 +136,6 @@ impl FleetScanner {
         let ScanReplies { running, duplicate_names, .. } = found;
         running.retain(|(name, _)| {
             let state = self.store.lock();
-            // A server that its configuration has renamed answers under another name than that of its record.
             let record = state.records.get(state.records.recorded_name(name));
             let expected = match record.and_then(|record| record.placement.network.as_ref()) {
                 Some(recorded) => recorded,
@@ -150,10 +146,10 @@ impl FleetScanner {
                 return true;
             }
 
-            // A server whose change is under way, or whose phase (`since`) began during the scan, may be moving between
+            // A server whose provisioning is under way, or whose phase began during the scan, may be moving between
             // networks. Its reply may be from before the move, so it is dropped without being reported.
             let is_moving =
-                record.is_some_and(|record| record.phase().is_under_way() || record.since >= began);
+                record.is_some_and(|record| record.phase().is_under_way() || record.phase_since >= began);
             if !is_moving && foreign.len() < MAX_FOREIGN_NAMES {
                 foreign.insert(name.clone());
             }

@@ -1,9 +1,9 @@
 //! Keeps machines that an operator has removed or replaced out of the records. The fleet scan filters its replies
 //! here, one loop deletes records that were left behind, and another pings machines that have just been removed.
 //!
-//! Choria can't disconnect such an *ousted* machine, so it still answers fleet scans under the name that it has lost.
-//! Its replies must never count as those of the name's next owner. If there is one, the issue time of the token that
-//! signs a reply tells the two machines apart.
+//! Choria can't disconnect such a former owner, so it still answers fleet scans under the name that it has lost. Its
+//! replies must never count as those of the name's next owner. If there is one, the issue time of the token that signs
+//! a reply tells the two machines apart.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -65,39 +65,35 @@ impl FleetScanner {
             let new_names: Vec<_> = removed.difference(&pinged).cloned().collect();
             let mut pings = futures::stream::iter(new_names).map(ping).buffer_unordered(MAX_PINGS);
             while let Some(running) = pings.next().await {
-                self.store.lock_mut().fleet_scan.ousted.extend(running);
+                self.store.lock_mut().fleet_scan.running_former_owners.extend(running);
             }
             pinged = removed;
         }
     }
 
-    /// Removes the replies of ousted machines from a scan, and notes their names.
-    pub(super) async fn without_ousted(
+    /// Removes the replies of former owners from a scan, and notes their names.
+    pub(super) async fn without_former_owners(
         &self,
         mut found: ScanReplies,
         coverage: &ScanCoverage,
     ) -> ScanReplies {
-        let mut ousted = BTreeSet::new();
+        let mut running_former_owners = BTreeSet::new();
         let mut doubtful = Vec::new();
         for (name, credential) in std::mem::take(&mut found.running) {
-            if self.is_ousted(&name) {
-                ousted.insert(name);
+            if self.has_only_former_owner(&name) {
+                running_former_owners.insert(name);
                 continue;
             }
-            // An addressee distinguishes a name's owner from former owners. A name only has one if it has passed from
-            // one machine to another.
             let Some(addressee) = self.store.addressee(&name) else {
                 found.running.push((name, credential));
                 continue;
             };
 
-            // `duplicate_names` has the names to which several machines have answered. The second reply is attributed
-            // to the former owner, so the name isn't reported as a duplicate.
+            // The second reply is attributed to the former owner, so the name isn't reported as a duplicate.
             if found.duplicate_names.contains(&name) {
-                ousted.insert(name.clone());
+                running_former_owners.insert(name.clone());
             }
 
-            // Tokens that were issued before `issued_since` belong to former owners.
             let is_from_owner = match addressee.issued_since {
                 Some(since) => credential.is_some_and(|credential| credential.issued.0 >= since),
                 None => true,
@@ -115,20 +111,21 @@ impl FleetScanner {
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
             match result {
-                // The owner is running. `None`: the credential in the scan's reply is not the owner's.
+                // The owner is running, but the token in the scan's reply is not the owner's.
                 PingResult::Answered { .. } => found.running.push((name, None)),
                 PingResult::Silent => {
-                    ousted.insert(name);
+                    running_former_owners.insert(name);
                 }
                 PingResult::Unknown => {}
             }
         }
 
-        found.duplicate_names.retain(|name| !ousted.contains(name));
+        found.duplicate_names.retain(|name| !running_former_owners.contains(name));
         let state = &mut *self.store.lock_mut();
         // Keep the names in broker networks that this scan has not covered.
-        ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));
-        state.fleet_scan.ousted = ousted;
+        running_former_owners
+            .extend(state.names_outside_coverage(&state.fleet_scan.running_former_owners, coverage));
+        state.fleet_scan.running_former_owners = running_former_owners;
         found
     }
 
@@ -137,7 +134,7 @@ impl FleetScanner {
     ///
     /// There is one exception. If an operator has given the name to another machine without removing the old one, the
     /// old server keeps its record until its successor is admitted, and its replies still count for that record.
-    fn is_ousted(&self, name: &Identity) -> bool {
+    fn has_only_former_owner(&self, name: &Identity) -> bool {
         if !self.store.is_vacant(name) {
             return false;
         }
@@ -151,8 +148,7 @@ impl FleetScanner {
     ///
     /// Otherwise, operators would see the replacement as waiting for their approval.
     pub(crate) fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
-        // `is_bound`: the name is bound to a host key. The removal has dropped the old binding, so this is that of a
-        // replacement.
+        // The removal has dropped the old binding, so any binding is that of a replacement.
         if self.settings.duplicates == DuplicatePolicy::Allow || !self.store.is_bound(host) {
             return;
         }
@@ -167,7 +163,6 @@ impl FleetScanner {
 
             let is_gone = fleet_scan.wait_until_duplicate_is_gone(&host).await;
             if is_gone {
-                // This takes the name off the list of servers that wait to be provisioned.
                 fleet_scan.store.tell_scheduler(SeenHost::Elsewhere(host));
             }
         });

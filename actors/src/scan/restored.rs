@@ -29,7 +29,6 @@ impl FleetScanner {
             .cloned()
             .collect();
 
-        // `records.ping` uses the network in the server's record, which is the old one.
         let ping = async |(name, shown): (Identity, Option<ServerCredential>)| {
             (self.store.ping(&name).await, name, shown)
         };
@@ -38,11 +37,9 @@ impl FleetScanner {
             let state = &mut *self.store.lock_mut();
             // The record may have changed during the ping.
             if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
-                // `name` differs from the name in the record if the server's configuration has renamed it.
                 let host = state.records.recorded_name(&name).clone();
-                // `Located` stores the network of this scan in the record.
                 let placement = self.settings.directory.placement_in(network);
-                self.store.apply(state, &host, RecordEvent::Located(placement));
+                self.store.apply(state, &host, RecordEvent::NetworkFound(placement));
             }
         }
     }
@@ -50,8 +47,8 @@ impl FleetScanner {
 
 /// Whether a reply in `network` may come from the server itself, although its record names another network.
 ///
-/// `shown` is the token that signed the reply. A move would have given the server a newer token than the recorded
-/// one. If the reply has no verified token, `shown` is `None`, and the other conditions decide alone.
+/// A move would have given the server a newer token than the recorded one. If the reply has no verified token, the
+/// other conditions decide alone.
 fn may_have_moved(
     state: &TrackerState,
     name: &Identity,
@@ -62,7 +59,6 @@ fn may_have_moved(
         let is_elsewhere = record.placement.network.as_ref().is_some_and(|recorded| recorded != network);
         is_elsewhere
             && !record.is_unmonitored()
-            // The record's credentials were last issued or seen before the restore.
             && state.predates_restore(record)
             && shown.is_none_or(|shown| shown.issued > record.credential.issued)
     })

@@ -14,9 +14,6 @@
 //! - A scan is due, and no report follows within half an interval (5 to 60 s). Earlier releases write no report. Nor
 //!   is one written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
 //!   by a minute.
-//!
-//! A server is *only sighted* if it has answered a scan and has no stored record: each instance then keeps a record in
-//! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -91,7 +88,7 @@ impl FleetScanner {
             .all()
             .iter()
             .filter(|(host, record)| {
-                record.is_only_sighted() && !silent.contains(*host) && state.is_covered(record, coverage)
+                record.is_only_seen_running() && !silent.contains(*host) && state.is_covered(record, coverage)
             })
             .map(|(host, _)| host.clone())
             .collect();
@@ -105,7 +102,6 @@ impl FleetScanner {
             NetworkReport {
                 name: name.clone(),
                 unrecorded: unrecorded.iter().filter(is_there).cloned().collect(),
-                // Names that have answered here, although their records name another network.
                 foreign: state.networks.foreign_names.get(name).cloned().unwrap_or_default(),
             }
         };
@@ -117,9 +113,8 @@ impl FleetScanner {
             ended: self.store.now_ms(),
             silent,
             unrecorded,
-            // Names to which several machines answer, and names under which a removed or replaced machine answers.
             cloned: state.fleet_scan.cloned.clone(),
-            ousted: state.fleet_scan.ousted.clone(),
+            running_former_owners: state.fleet_scan.running_former_owners.clone(),
             reads_separate_facts: true,
         }
     }
@@ -146,7 +141,7 @@ impl FleetScanner {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
             let fleet_scan = &mut self.store.lock_mut().fleet_scan;
-            if fleet_scan.is_reported() && !expects_reports {
+            if fleet_scan.is_from_other_instance() && !expects_reports {
                 return None;
             }
 
@@ -164,9 +159,17 @@ impl FleetScanner {
     ///
     /// The report doesn't list every server that has answered, so the set is rebuilt: the `unrecorded` servers, and
     /// those in the scanned networks whose stored record is `Serving` and that are not `silent`. As in our own scan,
-    /// `found_running` then handles that set, and `note_silence` the rest. No server is pinged or marked as absent.
+    /// `note_running` then handles that set, and `note_silence` the rest. No server is pinged or marked as absent.
     pub(super) fn adopt_report(&self, report: FleetScanReport) {
-        let FleetScanReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
+        let FleetScanReport {
+            began,
+            silent,
+            unrecorded,
+            cloned,
+            mut running_former_owners,
+            mut networks,
+            ..
+        } = report;
 
         // A report without networks is about `default` alone.
         let is_about_default = networks.is_empty();
@@ -196,19 +199,18 @@ impl FleetScanner {
         for host in &running {
             let state = &mut *self.store.lock_mut();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
-                // `None`: a report doesn't have the tokens that signed the replies.
-                self.found_running(state, host, None, began);
+                // A report doesn't have the tokens that signed the replies.
+                self.note_running(state, host, None, began);
             }
         }
         self.adopt_networks(networks, &unrecorded);
-        // These have been silent for long enough to count as absent.
         let missing = self.note_silence(&running, began, &coverage);
 
         let state = &mut *self.store.lock_mut();
         // A record that only exists in memory is never removed through the bucket, so drop it when the report no
         // longer mentions its server.
         for MissingServer { host, .. } in missing {
-            let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_sighted);
+            let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_seen_running);
             if is_unstored && !silent.contains(&host) {
                 self.store.adopt(state, &host, None);
             }
@@ -216,10 +218,10 @@ impl FleetScanner {
 
         self.store.note_scanned_clones(state, cloned, &coverage);
         // Keep the names in networks that the report doesn't cover.
-        ousted.extend(state.uncovered(&state.fleet_scan.ousted, &coverage));
-        state.fleet_scan.ousted = ousted;
+        running_former_owners
+            .extend(state.names_outside_coverage(&state.fleet_scan.running_former_owners, &coverage));
+        state.fleet_scan.running_former_owners = running_former_owners;
         state.fleet_scan.began = began;
-        // `true`: this scan was only reported to us.
         state.note_fleet_scan(true);
     }
 
@@ -233,7 +235,7 @@ impl FleetScanner {
         let state = &mut *self.store.lock_mut();
         for host in unrecorded {
             let report = networks.iter().find(|network| network.unrecorded.contains(host));
-            if state.records.get(host).is_some_and(ServerRecord::is_only_sighted) {
+            if state.records.get(host).is_some_and(ServerRecord::is_only_seen_running) {
                 let network = report.map_or(NetworkName::of_default(), |network| &network.name);
                 self.store.assign_network(state, host, network);
             }

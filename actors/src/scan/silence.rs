@@ -22,7 +22,7 @@ pub(crate) struct SilentServers {
 }
 
 impl SilentServers {
-    pub(crate) const fn restored(since: HashMap<Identity, UnixMillis>, journal: JournalHandle) -> Self {
+    pub(crate) const fn from_journal(since: HashMap<Identity, UnixMillis>, journal: JournalHandle) -> Self {
         Self { since, journal: Some(journal) }
     }
 
@@ -57,9 +57,9 @@ impl SilentServers {
         was_silent
     }
 
-    /// Keeps the servers for which `holds` is true, given their name and the start of their silence.
-    pub(crate) fn retain(&mut self, wait_reasons: impl Fn(&Identity, UnixMillis) -> bool) {
-        let ended = self.since.iter().filter(|(host, since)| !wait_reasons(host, **since));
+    /// Keeps the servers for which `keep` is true, given their name and the start of their silence.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&Identity, UnixMillis) -> bool) {
+        let ended = self.since.iter().filter(|(host, since)| !keep(host, **since));
         for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {
             self.remove(&host);
         }

@@ -26,44 +26,44 @@ pub(crate) struct FleetScanState {
     /// Those of `cloned` that admission has not bound to a host key, so that nothing tells their machines apart.
     pub ambiguous: BTreeSet<Identity>,
     /// The first fleet scan of this process has not ended yet, so clones are unknown and no server is reprovisioned.
-    /// Unlike `was_taken`, this changes even if that scan fails or is incomplete.
-    pub is_first_pending: bool,
+    /// Unlike `has_completed_own_scan`, this changes even if that scan fails or is incomplete.
+    pub is_first_scan_pending: bool,
     /// The names under which a machine has answered in the last scan or right after its removal, although it was
-    /// removed or replaced. Choria can't disconnect such an *ousted* machine.
-    pub ousted: BTreeSet<Identity>,
+    /// removed or replaced. Choria can't disconnect such a machine.
+    pub running_former_owners: BTreeSet<Identity>,
     /// Servers that are being reprovisioned although another machine waits in provisioning mode under their name. The
     /// name is bound to one host key, which tells the two apart.
-    pub contested: BTreeSet<Identity>,
+    pub tolerated_duplicates: BTreeSet<Identity>,
     /// Reprovisioned servers whose machines have come back under other names.
     pub(crate) renamings: Vec<Renaming>,
     /// Since when each ephemeral machine has not responded, while this instance could have reached it.
     pub offline_since: HashMap<Identity, Instant>,
     /// Names with a host key binding that have answered in provisioning mode after their restart. Any machine can
     /// answer under a name, so this only counts as the server's failure once the machine has attested the bound key.
-    pub doubted: BTreeSet<Identity>,
+    pub awaiting_attestation: BTreeSet<Identity>,
     /// Without the fleet connection: a startup event has shown that some server came into service.
     pub has_seen_restart: bool,
     /// A scan by this instance has ended without losing replies. Until then, a name without a record may well be that
     /// of a running server.
-    pub(crate) was_taken: bool,
+    pub(crate) has_completed_own_scan: bool,
     /// When the last scan began.
     pub began: UnixMillis,
     /// The latest report from the shared bucket, until the fleet scan loop has processed it.
     pub report: Option<FleetScanReport>,
     /// The last scan is another instance's. Running servers may be able to forge a report, so no server is
     /// reprovisioned on the basis of one.
-    pub(crate) is_reported: bool,
+    pub(crate) is_from_other_instance: bool,
     /// Why the last scan failed.
     pub error: Option<String>,
 }
 
 impl FleetScanState {
-    pub(crate) const fn was_taken(&self) -> bool {
-        self.was_taken
+    pub(crate) const fn has_completed_own_scan(&self) -> bool {
+        self.has_completed_own_scan
     }
 
-    pub(crate) const fn is_reported(&self) -> bool {
-        self.is_reported
+    pub(crate) const fn is_from_other_instance(&self) -> bool {
+        self.is_from_other_instance
     }
 }
 
@@ -75,13 +75,13 @@ pub(crate) struct FleetScanReport {
     pub ended: UnixMillis,
     /// Servers that have not answered.
     pub silent: BTreeSet<Identity>,
-    /// Servers that have answered, and have no stored record. Such a server is *only sighted*: each instance
-    /// has a record of it in memory alone.
+    /// Servers that have answered, and have no stored record. Each instance has a record of them in memory alone.
     pub unrecorded: BTreeSet<Identity>,
     /// Names to which several machines have answered.
     pub cloned: BTreeSet<Identity>,
     /// Names under which a removed or replaced machine has answered.
-    pub ousted: BTreeSet<Identity>,
+    #[serde(rename = "ousted")]
+    pub running_former_owners: BTreeSet<Identity>,
     /// Always written as true, because 0.6.0 would otherwise store facts inside records. A report without it comes
     /// from an unsupported release.
     #[serde(default)]
