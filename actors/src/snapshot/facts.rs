@@ -3,10 +3,6 @@
 //!
 //! The facts are encrypted with a random key that only their snapshot contains. They can therefore be decrypted
 //! with that snapshot and no other, and need no new encryption when the key of the snapshots changes.
-//!
-//! In a snapshot, the facts are `input.inventory`: the reply to Choria's action `inventory`. `has_facts` says that
-//! this field is filled, and `has_separate_facts` that the snapshot only has their key. A `Seal` is an encryption
-//! key, with which `close_bytes` encrypts and `open_bytes` decrypts.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -18,7 +14,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::parse_provisioning;
 use zeroize::Zeroizing;
 
-use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_whole};
+use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_as_one_value};
 use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
@@ -97,9 +93,8 @@ impl ServerSnapshot {
 /// Encrypts the snapshot and its facts separately, and attaches the facts to the result. Both must fit into the
 /// server's record together, because the record contains the facts during a renewal.
 ///
-/// Facts that don't fit are dropped, and the snapshot notes that in `has_oversized_facts`. `seal_whole` encrypts
-/// whatever the snapshot still contains. *Attached* facts (`with_facts`) only accompany the result to the place that
-/// stores them.
+/// Facts that don't fit are dropped, and the snapshot notes that in `has_oversized_facts`. Attached facts only
+/// accompany the result to the place that stores them.
 pub(super) fn seal_apart(
     key: &Seal,
     host: &Identity,
@@ -107,12 +102,12 @@ pub(super) fn seal_apart(
 ) -> Option<SealedSnapshot> {
     // The facts that the snapshot refers to are stored already.
     if snapshot.has_separate_facts() {
-        return seal_whole(key, host, snapshot);
+        return seal_as_one_value(key, host, snapshot);
     }
 
     if snapshot.has_facts() {
         if let Some(facts) = snapshot.separate_facts()
-            && let Some(sealed) = seal_whole(key, host, snapshot)
+            && let Some(sealed) = seal_as_one_value(key, host, snapshot)
             && sealed.size() + encoded_size(&facts) <= MAX_SEALED
         {
             return Some(sealed.with_facts(Some(facts)));
@@ -121,7 +116,7 @@ pub(super) fn seal_apart(
         snapshot.has_oversized_facts = true;
     }
     // There are no facts to store, so the empty value deletes those of an earlier snapshot.
-    Some(seal_whole(key, host, snapshot)?.with_facts(Some(SealedFacts::default())))
+    Some(seal_as_one_value(key, host, snapshot)?.with_facts(Some(SealedFacts::default())))
 }
 
 #[cfg(test)]

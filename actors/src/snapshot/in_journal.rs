@@ -8,9 +8,6 @@
 //! A cluster's snapshots are encrypted with a deployment key (`keys.rs`). The journal keeps a copy of that key,
 //! encrypted with the journal's own key, so that the journal can be read without the deployment's configuration. A
 //! single instance encrypts its snapshots with the journal's own key.
-//!
-//! A `Seal` is an encryption key, *sealed* means encrypted, and to *open* a snapshot is to decrypt it. The journal
-//! stores a snapshot as a value whose name is `SNAPSHOT` followed by the server's name, and the facts separately.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -87,14 +84,14 @@ impl JournalHandle {
 
         let sealed = sealed.with_facts(self.facts(host).ok().flatten());
         let snapshot = self.try_keys(|key| sealed.open(key, host))?;
-        // `at` is when the server made the report in the details. If that is later than the snapshot, the snapshot's
-        // facts belong to an earlier report, and must not be shown as part of this one.
+        // If the report in the details is later than the snapshot, the snapshot's facts belong to an earlier report,
+        // and must not be shown as part of this one.
         if snapshot.taken < stored.at {
             return None;
         }
 
-        // `sent_at` is when this instance sent the server its configuration. A later snapshot is from another
-        // instance's attempt, so its version and time are shown with its facts, beside what this instance has sent.
+        // A snapshot that is later than our own `configure` is from another instance's attempt, so its version and time
+        // are shown with its facts, beside what this instance has sent.
         let is_of_later_attempt = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
         let details = if is_of_later_attempt {
             let report = ServerDetails::reported(&snapshot.version, snapshot.taken);
@@ -113,7 +110,6 @@ impl JournalHandle {
         snapshot: &SealedSnapshot,
         keys: &SnapshotKeys,
     ) -> bool {
-        // `seal` returns the journal's own key, if it has one. `close_bytes` encrypts, and `open_bytes` decrypts.
         let Some(own) = self.seal() else { return false };
         let is_known = self.try_keys(|key| snapshot.has_key(key, host).then_some(())).is_some();
         if is_known {

@@ -2,9 +2,9 @@
 //! contains a server's facts and provisioning.jwt, which may be secret. Everything that stores, sends or reads a
 //! snapshot uses [`SnapshotKeys`]. A sealed snapshot can only be decrypted under the name of its server.
 //!
-//! A snapshot's facts (`input.inventory`) are large, so a sealed snapshot has two forms. A *whole* one contains the
-//! facts. One that is sealed *apart* only contains the key of its facts, which are encrypted and stored separately, and
-//! are *attached* in memory when they are needed. `reply` is the configuration that a rollback would send again.
+//! A snapshot's facts (`input.inventory`) are large, so a sealed snapshot has two forms. One contains the facts. The
+//! other only contains the key of its facts, which are encrypted and stored separately, and are *attached* in memory
+//! when they are needed.
 //!
 //! There are two kinds of keys. *Deployment keys* are derived from secrets in the configuration, so other instances and
 //! commands have them too. The instance's *own key* is the key of its journal (its local database). Decryption tries
@@ -102,7 +102,7 @@ impl SealedSnapshot {
         }
     }
 
-    /// Whether `key` decrypts this snapshot. A `Seal` is a key for authenticated encryption.
+    /// Whether `key` decrypts this snapshot.
     pub(crate) fn has_key(&self, key: &Seal, host: &Identity) -> bool {
         decrypt(key, host, self).is_some()
     }
@@ -217,7 +217,7 @@ impl SnapshotKeys {
 
     /// Seals the snapshot as one value, which is the only form that earlier releases read facts from.
     pub(crate) fn seal(&self, host: &Identity, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        seal_whole(self.storage_key()?, host, snapshot)
+        seal_as_one_value(self.storage_key()?, host, snapshot)
     }
 
     /// Seals the snapshot without its facts, which are attached to the result instead.
@@ -236,14 +236,22 @@ impl SnapshotKeys {
     }
 
     /// The reverse of [`Self::split`]. `None` if no facts are attached.
-    pub(crate) fn joined(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+    pub(crate) fn with_facts_inside(
+        &self,
+        host: &Identity,
+        sealed: &SealedSnapshot,
+    ) -> Option<SealedSnapshot> {
         sealed.facts.as_ref()?;
         let mut snapshot = self.open(host, sealed)?;
         self.seal(host, &mut snapshot).filter(|_| snapshot.has_facts())
     }
 
     /// Seals the snapshot again without its rollback configuration. `None` if it has none, or can't be decrypted.
-    pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+    pub(crate) fn without_rollback_configuration(
+        &self,
+        host: &Identity,
+        sealed: &SealedSnapshot,
+    ) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply.take()?;
         self.seal(host, &mut snapshot)
@@ -263,7 +271,7 @@ impl SnapshotKeys {
     ) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply = None;
-        seal_whole(self.shared_key()?, host, &mut snapshot)
+        seal_as_one_value(self.shared_key()?, host, &mut snapshot)
     }
 
     /// The deployment key that decrypts this snapshot. The journal stores an encrypted copy of that key, so that it can
@@ -274,7 +282,7 @@ impl SnapshotKeys {
     }
 
     /// Whether the snapshot is encrypted with our own key, so that no other instance can read it.
-    pub(crate) fn is_only_ours(&self, host: &Identity, sealed: &SealedSnapshot) -> bool {
+    pub(crate) fn is_sealed_with_own_key(&self, host: &Identity, sealed: &SealedSnapshot) -> bool {
         self.own.as_ref().is_some_and(|own| sealed.has_key(own, host))
     }
 
@@ -316,7 +324,7 @@ impl SnapshotKeys {
 /// Seals the snapshot as one value. If it is too large, drops the facts, and then the rollback configuration.
 ///
 /// Both are removed from `snapshot` itself, and `has_oversized_facts` records why the facts are missing.
-pub(super) fn seal_whole(
+pub(super) fn seal_as_one_value(
     key: &Seal,
     host: &Identity,
     snapshot: &mut ServerSnapshot,

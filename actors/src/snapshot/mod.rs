@@ -80,7 +80,8 @@ pub struct RouteNote {
     pub(crate) brokers: u64,
     /// Our own connection to the addresses in provisioning.jwt arrived at our brokers. This probe can fail behind a
     /// load balancer or with other name servers, although the addresses work for the server.
-    pub(crate) was_visible: bool,
+    #[serde(rename = "was_visible")]
+    pub(crate) was_verified: bool,
 }
 
 impl ServerSnapshot {

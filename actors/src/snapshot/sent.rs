@@ -147,7 +147,7 @@ impl SentParts {
     /// This summary with the server's own name masked, so that servers of the same kind compare as equal.
     ///
     /// The tracker uses this to find out whether other servers are in service with a lost server's configuration.
-    pub(crate) fn shape(&self, name: &Identity) -> Self {
+    pub(crate) fn with_name_masked(&self, name: &Identity) -> Self {
         let shown = self
             .shown
             .iter()

@@ -76,7 +76,7 @@ impl SnapshotStore<'_> {
         }
         journal.put_facts(host, facts);
         if self.store.is_shared() {
-            self.sync().enqueue(host);
+            self.shared_facts().enqueue(host);
         }
     }
 
@@ -133,7 +133,7 @@ impl SnapshotStore<'_> {
         host: &Identity,
         loaded: &SealedSnapshot,
     ) {
-        if let Some(whole) = self.keys().and_then(|keys| keys.joined(host, loaded)) {
+        if let Some(whole) = self.keys().and_then(|keys| keys.with_facts_inside(host, loaded)) {
             self.replace(state, host, loaded, whole);
         }
     }
@@ -174,9 +174,10 @@ impl ServerStore {
             format!("{error}; servers whose preflight check needs stored facts are not reprovisioned until this is fixed")
         });
         // The responsible instance is the one that renews. If that is this one, the unsupported one no longer does.
-        let is_unsupported = self.snapshot_state.sync.has_unsupported_renewer() && !self.is_responsible();
+        let is_unsupported =
+            self.snapshot_state.shared_facts.has_unsupported_renewer() && !self.is_responsible();
         let unsupported = is_unsupported.then(|| UNSUPPORTED_RENEWER.to_owned());
 
-        self.snapshot_state.sync.warning().into_iter().chain(unreadable).chain(unsupported).collect()
+        self.snapshot_state.shared_facts.warning().into_iter().chain(unreadable).chain(unsupported).collect()
     }
 }

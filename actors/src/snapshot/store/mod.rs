@@ -30,7 +30,7 @@ use crate::servers::store::ServerStore;
 /// What the store keeps beside the records.
 #[derive(Default)]
 pub(crate) struct SnapshotState {
-    sync: SharedFacts,
+    shared_facts: SharedFacts,
     /// Why and when the last read of stored facts failed, if it did.
     read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
 }
@@ -61,8 +61,8 @@ impl<'a> SnapshotStore<'a> {
         &self.store.snapshot_state
     }
 
-    const fn sync(self) -> &'a SharedFacts {
-        &self.state().sync
+    const fn shared_facts(self) -> &'a SharedFacts {
+        &self.state().shared_facts
     }
 
     /// The snapshot in the server's record, still encrypted.
@@ -149,8 +149,10 @@ impl<'a> SnapshotStore<'a> {
         let host = state.records.recorded_name(name).clone();
 
         let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
-        if let Some(without_reply) = sealed.and_then(|sealed| keys.without_reply(&host, sealed)) {
-            self.store.apply(state, &host, RecordEvent::Resealed(without_reply));
+        if let Some(without_rollback_configuration) =
+            sealed.and_then(|sealed| keys.without_rollback_configuration(&host, sealed))
+        {
+            self.store.apply(state, &host, RecordEvent::Resealed(without_rollback_configuration));
         }
     }
 
@@ -166,7 +168,7 @@ impl<'a> SnapshotStore<'a> {
 
             // The instance that renews may not have the new key yet. So other instances only convert snapshots that
             // nobody else can read anyway.
-            if (is_responsible || keys.is_only_ours(host, old))
+            if (is_responsible || keys.is_sealed_with_own_key(host, old))
                 && let Some(rekeyed) = keys.rekeyed(host, old)
                 && !record.phase().is_under_way()
             {
@@ -177,7 +179,7 @@ impl<'a> SnapshotStore<'a> {
 
     /// In a cluster, keeps the journal's copy of a snapshot, and the facts in the bucket, in step with a record that
     /// changes from `old` to `new`.
-    pub(crate) fn follow_record(
+    pub(crate) fn sync_with_record(
         self,
         host: &Identity,
         old: Option<&ServerRecord>,
@@ -186,15 +188,15 @@ impl<'a> SnapshotStore<'a> {
         let journal = self.journal();
         let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
         // The journal keeps the snapshot if this instance is configuring the server, or has done so before.
-        let is_ours = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
+        let is_configured_here = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
 
         match snapshot.zip(self.keys()) {
-            Some((snapshot, keys)) if is_ours => journal.put_shared_snapshot(host, snapshot, keys),
-            None if is_ours || old_snapshot.is_some() => journal.delete_snapshot(host),
+            Some((snapshot, keys)) if is_configured_here => journal.put_shared_snapshot(host, snapshot, keys),
+            None if is_configured_here || old_snapshot.is_some() => journal.delete_snapshot(host),
             _ => {}
         }
-        if old_snapshot != snapshot && (is_ours || old_snapshot.is_some()) {
-            self.sync().enqueue(host);
+        if old_snapshot != snapshot && (is_configured_here || old_snapshot.is_some()) {
+            self.shared_facts().enqueue(host);
         }
     }
 

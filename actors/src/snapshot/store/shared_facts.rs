@@ -139,28 +139,28 @@ impl SharedStore {
 impl SnapshotStore<'_> {
     /// Wakes the loop if the server's facts were waiting for its record to reach the bucket.
     pub(crate) fn note_record_written(self, host: &Identity) {
-        if self.sync().state.lock().queued.contains(host) {
-            self.sync().changed.notify_one();
+        if self.shared_facts().state.lock().queued.contains(host) {
+            self.shared_facts().changed.notify_one();
         }
     }
 
     pub(crate) fn note_watch_restarted(self) {
-        self.sync().state.lock().is_current = false;
+        self.shared_facts().state.lock().is_current = false;
     }
 
-    pub(crate) fn note_renewer(self, is_unsupported: bool) {
-        self.sync().state.lock().has_unsupported_renewer = is_unsupported;
+    pub(crate) fn note_renewing_instance(self, is_unsupported: bool) {
+        self.shared_facts().state.lock().has_unsupported_renewer = is_unsupported;
     }
 
     /// Changes whenever the bucket gets other facts of this server.
     pub(crate) fn shared_facts_digest(self, host: &Identity) -> Option<u64> {
-        self.sync().stamp(host).digest
+        self.shared_facts().stamp(host).digest
     }
 
     /// Whether more facts may be moved out of the records that still contain them. In a cluster,
     /// the watch must be current, and no write may have failed.
     pub(super) fn accepts_more_facts(self) -> bool {
-        let facts = self.sync().state.lock();
+        let facts = self.shared_facts().state.lock();
         !self.store.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
 
@@ -176,7 +176,7 @@ impl SnapshotStore<'_> {
 
         let stamp = FactsStamp::of(sequence, value);
         let (old, is_current) = {
-            let facts = &mut *self.sync().state.lock();
+            let facts = &mut *self.shared_facts().state.lock();
             if facts.stored.len() >= MAX_KEYS && !has_snapshot {
                 return;
             }
@@ -189,13 +189,13 @@ impl SnapshotStore<'_> {
         state.records.preflight_results.mark_stale(&host);
         // Either no snapshot needs these facts, so they may have to be deleted, or our journal has a copy to compare.
         if is_current && (!has_snapshot || self.journal().has_snapshot(&host)) {
-            self.sync().enqueue(&host);
+            self.shared_facts().enqueue(&host);
         }
     }
 
     /// Queues the servers whose facts the bucket may lack, and those whose facts have outlived their snapshot.
     /// `keys` are all that the bucket has.
-    pub(crate) fn compare(self, state: &TrackerState, keys: &HashSet<String>) {
+    pub(crate) fn queue_missing_keys(self, state: &TrackerState, keys: &HashSet<String>) {
         // The cluster may have removed records while this instance was down or disconnected.
         for host in self.journal().snapshot_hosts() {
             if state.records.get(&host).is_none() {
@@ -204,7 +204,7 @@ impl SnapshotStore<'_> {
         }
 
         let own = self.journal().snapshot_hosts();
-        let SyncState { stored, queued, is_current, .. } = &mut *self.sync().state.lock();
+        let SyncState { stored, queued, is_current, .. } = &mut *self.shared_facts().state.lock();
         stored.retain(|host, _| keys.contains(&format!("{FACTS}{host}")));
 
         let is_orphan =
@@ -212,7 +212,7 @@ impl SnapshotStore<'_> {
         queued.extend(stored.keys().filter(is_orphan).cloned());
         queued.extend(own);
         *is_current = true;
-        self.sync().changed.notify_one();
+        self.shared_facts().changed.notify_one();
     }
 
     /// Keeps the facts in the bucket in step with the records. Never ends.
@@ -226,7 +226,7 @@ impl SnapshotStore<'_> {
         let mut last_retried = None;
 
         loop {
-            let _ = timeout(ROUND, self.sync().changed.notified()).await;
+            let _ = timeout(ROUND, self.shared_facts().changed.notified()).await;
             sleep(GATHER).await;
             self.write_facts().await;
 
@@ -258,7 +258,7 @@ impl SnapshotStore<'_> {
     /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
     fn next_queued(self) -> Vec<Identity> {
         let state = self.store.lock();
-        let facts = &mut *self.sync().state.lock();
+        let facts = &mut *self.shared_facts().state.lock();
         if !facts.is_current {
             return Vec::new();
         }
@@ -270,7 +270,7 @@ impl SnapshotStore<'_> {
     /// The next batch of failed servers to retry, round-robin, so that one value that is always refused blocks no
     /// others.
     fn next_failed(self, after: Option<Identity>) -> Vec<Identity> {
-        let facts = self.sync().state.lock();
+        let facts = self.shared_facts().state.lock();
         let later = facts.failed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let batch: Vec<_> = later.take(BATCH).cloned().collect();
         if batch.is_empty() { facts.failed.iter().take(BATCH).cloned().collect() } else { batch }
@@ -282,7 +282,7 @@ impl SnapshotStore<'_> {
         let results = join_all(hosts.iter().map(|host| self.sync_facts(shared, host))).await;
         let has_succeeded = results.iter().all(Result::is_ok);
 
-        let facts = &mut *self.sync().state.lock();
+        let facts = &mut *self.shared_facts().state.lock();
         for (host, result) in hosts.iter().zip(results) {
             let Err(error) = result else {
                 facts.failed.remove(host);
@@ -301,7 +301,7 @@ impl SnapshotStore<'_> {
     /// every batch. If the broker doesn't answer, the last measurement stays.
     async fn measure_room(self, shared: &SharedStore) {
         let is_unlimited = {
-            let facts = self.sync().state.lock();
+            let facts = self.shared_facts().state.lock();
             facts.room.is_none() && facts.measured_at.is_some_and(|at| at.elapsed() < ROUND)
         };
         if is_unlimited {
@@ -309,7 +309,7 @@ impl SnapshotStore<'_> {
         }
 
         if let Ok(usage) = shared.link.bucket_usage(&shared.bucket.name, TIMEOUT).await {
-            let facts = &mut *self.sync().state.lock();
+            let facts = &mut *self.shared_facts().state.lock();
             facts.room = usage.max_bytes.map(|max| (max / 4 * 3).saturating_sub(usage.bytes));
             facts.measured_at = Some(Instant::now());
         }
@@ -321,7 +321,7 @@ impl SnapshotStore<'_> {
     /// The instance that configured the server keeps its copy, and writes it again when there is room.
     pub(crate) async fn evict_facts(self, shared: &SharedStore) -> bool {
         let victim = {
-            let facts = self.sync().state.lock();
+            let facts = self.shared_facts().state.lock();
             let is_unlimited = facts.room.is_none() && facts.measured_at.is_some();
             let mut stored = facts.stored.iter().filter(|(_, stamp)| stamp.digest.is_some());
             if is_unlimited { None } else { stored.next().map(|(host, stamp)| (host.clone(), *stamp)) }
@@ -335,14 +335,14 @@ impl SnapshotStore<'_> {
         }
 
         let deleted = self.put_facts(shared, &host, stamp, self.sealed(&host).as_ref(), &[]).await;
-        self.sync().enqueue(&host);
+        self.shared_facts().enqueue(&host);
         deleted.is_ok()
     }
 
     /// Makes the bucket and the journal agree with the server's present snapshot.
     async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), SyncError> {
         let journal = self.journal();
-        let stamp = self.sync().stamp(host);
+        let stamp = self.shared_facts().stamp(host);
         let Some(sealed) = self.sealed(host) else {
             return Ok(self.delete_facts(shared, host, stamp).await?);
         };
@@ -383,7 +383,7 @@ impl SnapshotStore<'_> {
         let Some(snapshot) = self.open(host, sealed) else { return Ok(None) };
 
         if let Some(own) = own.filter(|own| snapshot.owns(own)) {
-            self.sync().reserve_room(own.len())?;
+            self.shared_facts().reserve_room(own.len())?;
             self.put_facts(shared, host, stamp, Some(sealed), &own).await?;
         } else if stamp.digest.is_some() && !snapshot.has_separate_facts() && !snapshot.has_facts() {
             // The snapshot has no facts at all, so those in the bucket are from an earlier one.
@@ -442,7 +442,7 @@ impl SnapshotStore<'_> {
             shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await?;
 
         // The watch may have delivered this write already, and later ones too.
-        let facts = &mut *self.sync().state.lock();
+        let facts = &mut *self.shared_facts().state.lock();
         if is_stored && facts.stored.get(host).copied().unwrap_or_default() == stamp {
             facts.stored.insert(host.clone(), FactsStamp::of(sequence, value));
         }
@@ -453,7 +453,7 @@ impl SnapshotStore<'_> {
     async fn purge_deleted_facts(self, shared: &SharedStore) {
         loop {
             let deleted: Vec<_> = {
-                let stored = &self.sync().state.lock().stored;
+                let stored = &self.shared_facts().state.lock().stored;
                 let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
                 deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
             };
@@ -467,7 +467,7 @@ impl SnapshotStore<'_> {
                     break;
                 }
 
-                let stored = &mut self.sync().state.lock().stored;
+                let stored = &mut self.shared_facts().state.lock().stored;
                 if stored.get(&host) == Some(&stamp) {
                     stored.remove(&host);
                 }
