@@ -28,7 +28,6 @@ impl PreflightSettings {
         match self.vault.tls_certificates().await {
             Ok(found) => {
                 own.keys.roots = found.roots.map(|pem| root_fingerprints(&pem).join(", "));
-                // The CA that has signed this instance's own client certificate.
                 own.login_signer = found.own.as_deref().and_then(signer_fingerprint);
             }
             Err(error) => own.problems.push(chain(&error)),
@@ -38,7 +37,6 @@ impl PreflightSettings {
     }
 
     /// The key that signs the credentials of servers. `None` if the helper or HashiCorp Vault signs them.
-    /// (`self.vault` is our own actor for keys.)
     async fn signer(&self) -> Result<Option<Signer>, VaultError> {
         if self.attempt.features.ed25519 {
             let token = self.vault.trial_token().await?;

@@ -47,9 +47,7 @@ pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
 /// Runs preflight checks. The tracker uses it through the trait `PreflightPort`.
 pub struct PreflightChecker {
-    /// The settings, rules and keys that checks share with real attempts. `site.rules` is `None` if a helper is used.
     site: site::PreflightSettings,
-    /// The helper, the providers and their steps. `programs.helper` is `None` unless the helper allows dry runs.
     programs: ExternalPrograms,
     routes: Routes,
 }
@@ -71,8 +69,7 @@ impl PreflightChecker {
         FactReader { are_facts_read: Box::new(move |host| self.reads_facts(host)) }
     }
 
-    /// Whether the preflight check of this server may depend on its facts. `needs_facts` answers that for all servers
-    /// at once.
+    /// Whether the preflight check of this server may depend on its facts.
     pub(crate) fn reads_facts(&self, name: &Identity) -> bool {
         decision_reads_facts(&self.site, &self.programs, name)
             || batch::steps::read_facts(&self.programs.steps)
@@ -81,11 +78,11 @@ impl PreflightChecker {
     /// Checks the servers concurrently with one version of the rules, and returns the results in the same order.
     async fn check_batch(
         &self,
-        cases: &[PreflightInput],
+        inputs: &[PreflightInput],
         is_before_reprovision: bool,
     ) -> Vec<PreflightResult> {
         let batch = PreflightBatch::begin(self, is_before_reprovision).await;
-        let preflight_results: Vec<_> = cases.iter().map(|case| batch.run_preflight(case)).collect();
+        let preflight_results: Vec<_> = inputs.iter().map(|input| batch.run_preflight(input)).collect();
         futures::stream::iter(preflight_results).buffered(AT_ONCE).collect().await
     }
 }
@@ -104,17 +101,14 @@ fn decision_reads_facts(
 }
 
 impl PreflightPort for PreflightChecker {
-    /// The keys that encrypt snapshots. They are unrelated to those of `own_keys` and `keys_in`.
     fn keys(&self) -> &SnapshotKeys {
         &self.site.keys
     }
 
-    /// Fingerprints of the signing key, the root CAs and the provisioning tokens that provisioning would use now.
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
         Box::pin(self.site.own_keys())
     }
 
-    /// Why the rules in use are not those in the files.
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
     }
@@ -123,12 +117,10 @@ impl PreflightPort for PreflightChecker {
         self.programs.all_providers.iter().for_each(reload);
     }
 
-    /// Like `own_keys`, but the keys that a server has according to its snapshot.
     fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         self.site.keys_in(snapshot)
     }
 
-    /// What produces configurations, which determines the cost of a check. Checks never run a plain `Helper`.
     fn decider(&self) -> Decider {
         match (&self.site.rules, &self.programs.helper) {
             (None, None) => Decider::Helper,
@@ -138,18 +130,15 @@ impl PreflightPort for PreflightChecker {
         }
     }
 
-    /// Probes whether the brokers in these claims are ours, for the snapshot of a server that has just arrived.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote> {
         Box::pin(self.routes.note(claims))
     }
 
-    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.routes.have_changed())
+    fn recheck_routes(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.routes.recheck_watched())
     }
 
-    /// A string that changes with the rules, their lookup table, our caller ID, or a network's CA or issuer. Earlier
-    /// preflight results are then stale.
-    fn edition(&self) -> BoxFuture<'_, String> {
+    fn refresh_inputs_version(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let reload_count = match &self.site.rules {
                 Some(rules) => rules.reload_count().await,
@@ -157,14 +146,12 @@ impl PreflightPort for PreflightChecker {
             };
 
             let networks = self.site.network.monitored();
-            // For each network: our client identity there, and the CA or issuer that it trusts.
             let identities: Vec<_> =
                 networks.map(|network| (network.client_identity(), network.current().trust)).collect();
             format!("{reload_count} {identities:?}")
         })
     }
 
-    /// Whether the check of any server may read facts. If not, the stored facts are not loaded for checks.
     fn needs_facts(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let decides_by_facts = match &self.site.rules {
@@ -176,13 +163,14 @@ impl PreflightPort for PreflightChecker {
         })
     }
 
-    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
-        Box::pin(self.check_batch(cases, false))
+    fn run_preflight<'a>(&'a self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
+        Box::pin(self.check_batch(inputs, false))
     }
 
-    /// The final checks just before the servers are reprovisioned. They add what is too costly for a whole fleet, such
-    /// as a trial certificate for each name.
-    fn run_final_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
-        Box::pin(self.check_batch(cases, true))
+    fn run_final_preflight<'a>(
+        &'a self,
+        inputs: &'a [PreflightInput],
+    ) -> BoxFuture<'a, Vec<PreflightResult>> {
+        Box::pin(self.check_batch(inputs, true))
     }
 }

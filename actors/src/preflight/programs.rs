@@ -3,8 +3,6 @@
 //!
 //! `batch` calls these checks, and `src/daemon` supplies the handles. No provider step is run. The helper only gets
 //! throwaway keys, so nobody can use what it signs in a dry run.
-//!
-//! A failed check returns a `Problem`: a reason code, and a message for operators.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -70,7 +68,6 @@ impl ExternalPrograms {
     /// Reports a provider that can't be started. An idle provider may have exited on purpose, so providers are only
     /// started just before a server is reprovisioned, or if there is a sign of a failure.
     pub(super) async fn check_providers(&self, is_before_reprovision: bool) -> Option<Problem> {
-        // This `snapshot` is the provider's status, and not a server's snapshot.
         let is_disabled = |provider: &ProviderHandle| provider.snapshot().failure.is_some();
         let is_in_doubt = self.has_failed.load(Ordering::Relaxed)
             || self.providers.iter().any(is_disabled)

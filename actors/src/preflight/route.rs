@@ -6,14 +6,6 @@
 //!
 //! Servers may use other DNS servers and networks than we do, so a failed probe means nothing by itself. But a route
 //! that we could verify once has to be verified again before the server is reprovisioned.
-//!
-//! A probe finds one of these destinations:
-//!
-//! - `Ours`: one of our brokers, under any name.
-//! - `OtherBroker`: only brokers that are certainly not ours.
-//! - `NoAddress`: DNS works, but the names have no address.
-//! - `NoAnswer`: nothing answers there, while our brokers do.
-//! - `Unclear`: a broker that may be in a cluster with ours, or our own brokers don't answer either.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -86,39 +78,36 @@ impl Routes {
     /// known to work.
     pub(super) async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
         let destination = self.probe(brokers_of(claims), KEPT_FOR_PROVISIONING).await;
-        RouteNote { brokers: self.digest, was_visible: destination == Destination::Ours }
+        RouteNote { brokers: self.digest, was_verified: destination == Destination::Ours }
     }
 
     /// Compares where a server's `brokers` lead now with the `note` from its last arrival. Returns why it
     /// would not or might not arrive now.
     pub(super) async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Problem> {
         let names = describe(&brokers);
-        // `have_moved`: our own broker addresses have changed since the server arrived. `was_visible`: a probe of the
-        // server's addresses has reached our brokers before.
+        // A probe of the server's addresses may have reached our brokers for another server.
         let have_moved = note.brokers != self.digest;
-        let was_visible = note.was_visible || self.verified_addresses().contains(&names);
+        let was_verified = note.was_verified || self.verified_addresses().contains(&names);
         // The route worked although we could not see that, and our brokers are still the same.
-        if !have_moved && !was_visible {
+        if !have_moved && !was_verified {
             return None;
         }
 
         let destination = self.probe(brokers.clone(), KEPT_FOR_PREFLIGHT).await;
         self.watch(&names, brokers, destination);
 
-        // `BrokerGone`: a verified route no longer exists. `BrokerSilent`: a verified route may only be down for now.
-        // `RouteUnknown`: the route was never verified, and our brokers have changed since the server used it.
         let (reason, what) = match destination {
             Destination::Ours => return None,
-            Destination::NoAddress if was_visible => (PreflightReason::BrokerGone, "no longer resolves"),
-            Destination::OtherBroker if was_visible => {
+            Destination::NoAddress if was_verified => (PreflightReason::BrokerGone, "no longer resolves"),
+            Destination::OtherBroker if was_verified => {
                 (PreflightReason::BrokerGone, "now leads to a broker that Quartermaster does not use")
             }
             // Silence may be an outage. It only counts if we have moved to other brokers too.
-            Destination::NoAnswer if was_visible && have_moved => {
+            Destination::NoAnswer if was_verified && have_moved => {
                 (PreflightReason::BrokerGone, "Quartermaster no longer uses, and which does not answer")
             }
-            Destination::NoAnswer if was_visible => (PreflightReason::BrokerSilent, "does not answer"),
-            _ if was_visible => {
+            Destination::NoAnswer if was_verified => (PreflightReason::BrokerSilent, "does not answer"),
+            _ if was_verified => {
                 (PreflightReason::BrokerSilent, "can no longer be verified as one of Quartermaster's brokers")
             }
             _ => (PreflightReason::RouteUnknown, "cannot be verified as one of Quartermaster's brokers"),
@@ -126,7 +115,7 @@ impl Routes {
         Some((reason, format!("the server's provisioning.jwt points to {names}, which {what}")))
     }
 
-    /// Remembers where these addresses led when they were first checked, for `have_changed`.
+    /// Remembers where these addresses led when they were first checked, for `recheck_watched`.
     fn watch(&self, names: &str, brokers: Servers, destination: Destination) {
         let mut watched = self.watched.lock();
         if watched.len() < MAX_PROBES && !watched.contains_key(names) {
@@ -138,7 +127,7 @@ impl Routes {
     /// checks fill it again.
     ///
     /// The renewal forecast asks this periodically, and repeats all preflight checks if the result is true.
-    pub(crate) async fn have_changed(&self) -> bool {
+    pub(crate) async fn recheck_watched(&self) -> bool {
         let watched = || self.watched.lock();
         let known: Vec<_> = watched().values().cloned().collect();
 
@@ -180,7 +169,6 @@ impl Routes {
         }
 
         let is_stale = probes.get(&name).and_then(RouteProbe::peek).is_some_and(|(found, ended)| {
-            // `Unclear`: the broker there may be in a cluster with ours, or ours didn't answer either.
             let is_doubtful = matches!(found, Destination::NoAddress | Destination::Unclear);
             ended.elapsed() > kept_for || (is_doubtful && ended.elapsed() > KEPT_IF_DOUBTFUL)
         });
@@ -306,9 +294,9 @@ mod tests {
                 [Some(BrokerGone), Some(BrokerSilent), Some(RouteUnknown), None],
             ),
         ] {
-            for ((was_visible, brokers), expected) in histories.into_iter().zip(expected) {
-                let found = routes.check(theirs.clone(), RouteNote { brokers, was_visible }).await;
-                assert_eq!(found.map(|(reason, _)| reason), expected, "{theirs:?} {was_visible} {brokers}");
+            for ((was_verified, brokers), expected) in histories.into_iter().zip(expected) {
+                let found = routes.check(theirs.clone(), RouteNote { brokers, was_verified }).await;
+                assert_eq!(found.map(|(reason, _)| reason), expected, "{theirs:?} {was_verified} {brokers}");
             }
         }
     }
@@ -372,7 +360,7 @@ mod tests {
             .map(|port| ServerAddress::new("127.0.0.1", port));
 
         let routes = Routes::new(Servers::List(vec![down.clone(), up.clone()]), Arc::new(OneRecord(0)), None);
-        let note = RouteNote { brokers: routes.digest, was_visible: true };
+        let note = RouteNote { brokers: routes.digest, was_verified: true };
 
         let found = routes.check(Servers::List(vec![down.clone()]), note).await;
         assert_eq!(found.map(|(reason, _)| reason), Some(PreflightReason::BrokerSilent));

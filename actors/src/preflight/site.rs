@@ -14,7 +14,6 @@ use crate::vault::{KnownNetwork, VaultHandle};
 
 /// The settings, rules and keys that preflight checks share with real provisioning attempts.
 pub struct PreflightSettings {
-    /// The settings of provisioning attempts.
     pub attempt: Arc<AttemptSettings>,
     /// The rules that produce each server's configuration. `None` if a helper does that.
     pub rules: Option<Arc<Rules>>,
@@ -24,7 +23,6 @@ pub struct PreflightSettings {
     pub network: Arc<KnownNetwork>,
     /// Signs the tokens and certificates of servers.
     pub vault: VaultHandle,
-    /// The keys that encrypt snapshots.
     pub keys: SnapshotKeys,
     /// Whether this instance has a fleet connection, and so can reprovision servers. If not, the checks of whether a
     /// server would accept the request and return are skipped.

@@ -6,11 +6,8 @@
 //! unknown. A check that passes with all of its inputs known adds its condition to `checks.observed`, so that
 //! "unknown" is never shown as "passed".
 //!
-//! A whole batch uses one version of the rules. The helper is only run if it allows dry runs. A *reply* is the
-//! configuration that the rules or the helper produce.
-//!
-//! `features` are the optional parts of provisioning: `jwt` verifies the server's provisioning.jwt, `pki` issues a
-//! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
+//! A whole batch uses one version of the rules. The helper is only run if it allows dry runs. A *trial* token or
+//! certificate only shows whether we could sign one.
 
 pub(super) mod steps;
 
@@ -49,9 +46,7 @@ const MAX_VERSION: usize = 400;
 /// What the preflight checks of several servers have in common, so that it is only computed once.
 pub(super) struct PreflightBatch<'a> {
     site: &'a PreflightSettings,
-    /// The helper, the providers and their steps.
     programs: &'a ExternalPrograms,
-    /// Tests whether broker addresses lead to our brokers.
     routes: &'a Routes,
     /// The servers are about to be reprovisioned, so costly checks run too.
     is_before_reprovision: bool,
@@ -155,8 +150,8 @@ impl<'a> PreflightBatch<'a> {
 
     /// Runs all checks for one server. Each runs even if another has failed, so that a server that can't be
     /// reprovisioned still shows as outdated.
-    pub(super) async fn run_preflight(&self, case: &PreflightInput) -> PreflightResult {
-        let mut server = self.load_server(case);
+    pub(super) async fn run_preflight(&self, input: &PreflightInput) -> PreflightResult {
+        let mut server = self.load_server(input);
 
         let problems = [
             self.verify_jwt(&mut server).await.err(),
@@ -174,7 +169,6 @@ impl<'a> PreflightBatch<'a> {
         // that fails with any facts.
         let has_facts = server.snapshot.as_ref().is_some_and(ServerSnapshot::has_facts);
         if has_facts && self.helper_failure.is_none() && self.may_decide_by_facts(server.name) {
-            // `Decided` is the condition "the rules or the helper produce a usable configuration".
             server.checks.reads_facts.push(ConditionKind::Decided);
         }
 
@@ -193,13 +187,13 @@ impl<'a> PreflightBatch<'a> {
             && decision_reads_facts(self.site, self.programs, name)
     }
 
-    fn load_server<'c>(&self, case: &'c PreflightInput) -> CheckedServer<'c> {
-        let (snapshot, why_unknown) = match self.open_snapshot(case) {
+    fn load_server<'c>(&self, input: &'c PreflightInput) -> CheckedServer<'c> {
+        let (snapshot, why_unknown) = match self.open_snapshot(input) {
             Ok(snapshot) => (Some(snapshot), "the rules or the helper need more data than was stored"),
             Err(why) => (None, why),
         };
         CheckedServer {
-            name: &case.host,
+            name: &input.host,
             snapshot,
             why_unknown,
             claims: None,
@@ -211,9 +205,9 @@ impl<'a> PreflightBatch<'a> {
     }
 
     /// Decrypts the server's snapshot. The error tells operators why it is missing or can't be used.
-    fn open_snapshot(&self, case: &PreflightInput) -> Result<ServerSnapshot, &'static str> {
-        let sealed = case.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
-        let Some(snapshot) = self.site.keys.open(&case.host, sealed) else {
+    fn open_snapshot(&self, input: &PreflightInput) -> Result<ServerSnapshot, &'static str> {
+        let sealed = input.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
+        let Some(snapshot) = self.site.keys.open(&input.host, sealed) else {
             return Err("the stored facts are encrypted with a different key; see `facts_key_file`");
         };
 
@@ -251,7 +245,6 @@ impl<'a> PreflightBatch<'a> {
         let claims = server.claims.insert(verified?);
         // Without the claim `chpd` (provision by default), Choria may not start after a reprovision request.
         if claims.chpd && self.site.reprovisions {
-            // `Returns` is the condition "the server can reach the provisioning broker".
             server.checks.observed.push(ConditionKind::Returns);
         }
         Ok(())
@@ -289,7 +282,6 @@ impl<'a> PreflightBatch<'a> {
             return Some((Reason::OtherToken, detail.to_owned()));
         }
 
-        // `Obeys` is the condition "the server accepts reprovision requests".
         server.checks.observed.extend(server.claims.is_some().then_some(ConditionKind::Obeys));
         None
     }
@@ -297,8 +289,7 @@ impl<'a> PreflightBatch<'a> {
     /// Checks that the authorization policy that the server was last sent allows our reprovision request.
     fn check_policy(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
         let snapshot = server.snapshot.as_ref().filter(|_| self.site.reprovisions)?;
-        // `authority` is how the server authorizes requests, and `caller` is our client identity in its network. If
-        // only the server can tell the result, there is neither `is_allowed` nor a refusal.
+        // If only the server can tell the result, the request is neither allowed nor refused here.
         let authority = snapshot.authority();
         let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).client_identity();
         server.checks.supports_authorization_check =
@@ -321,7 +312,7 @@ impl<'a> PreflightBatch<'a> {
     /// Mirrors provisioning from admission up to signing: asks the rules or the helper, and checks their
     /// configuration.
     async fn decide(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
-        // `None`: whether the configuration renames the server is not known yet.
+        // Whether the configuration renames the server is not known yet.
         let machine = self.admit(server, None)?;
         server.machine.clone_from(&machine);
         let (input, reply) = match (&self.rules, &self.programs.helper) {
@@ -400,7 +391,7 @@ impl<'a> PreflightBatch<'a> {
             .require_usable_and_renewable(reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
-        // Check again, because only the reply tells whether the server gets another name (`serves_as`).
+        // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
         // With an upgrade, the result stays unverified: only the server can tell whether the repository has that
         // version.
@@ -461,7 +452,6 @@ impl<'a> PreflightBatch<'a> {
         }
 
         let machine = machine.filter(|_| has_admission);
-        // `dry_run` replaces the keys in this input with throwaway ones.
         let mut input = HelperInput { identity: server.name.to_string(), machine, ..stored };
         let run = self.site.dry_run(helper, server.name, &mut input).await?;
         Ok((input, run))
@@ -470,8 +460,7 @@ impl<'a> PreflightBatch<'a> {
     /// Whether the helper would sign a certificate in a real run: it signed the last one, and has only left it out of
     /// this dry run.
     fn helper_would_sign(&self, server: &CheckedServer<'_>, reply: &HelperReply) -> bool {
-        // `sent.signer()` is the key or CA behind the server's last credentials. If we issue no tokens, it can only be
-        // a CA. `is_certified` means that we signed that certificate, and `certifies` that we would sign the new one.
+        // If we issue no tokens, the signer of the server's last credentials can only be a CA.
         let has_signed = |snapshot: &ServerSnapshot| {
             let has_certificate = !self.site.attempt.features.ed25519 && snapshot.sent.signer().is_some();
             has_certificate && !snapshot.is_certified
@@ -561,7 +550,7 @@ impl<'a> PreflightBatch<'a> {
         }
 
         let software = ServerSoftware { version: &snapshot.version, is_upgradable: snapshot.is_upgradable };
-        // The last argument is the provisioning token. It can be empty, because the request is never sent.
+        // The provisioning token can be empty, because the request is never sent.
         match update_request(reply, software, attempt.repository(), "") {
             Some(Ok(_)) => Ok(Some(PartChange {
                 name: PartChange::VERSION.to_owned(),
@@ -609,7 +598,6 @@ impl<'a> PreflightBatch<'a> {
     async fn check_without_helper(&self, server: &mut CheckedServer<'_>, why: &str) -> Result<(), Problem> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
-            // `is_certified` means that its last certificate came from us, and not from the helper.
             if snapshot.is_certified
                 && self.site.attempt.may_certify(server.name).map_err(|error| failure(&error))?
             {
@@ -666,7 +654,7 @@ impl<'a> PreflightBatch<'a> {
             return Err(failure(&AttemptError::Csr(why)));
         }
 
-        // If HashiCorp Vault is the CA, this asks it to sign this name. `None` means that no refusal is known.
+        // If HashiCorp Vault is the CA, it is asked to sign this name.
         match trial.ask_vault(name, self.is_before_reprovision).await {
             None => Ok(trial),
             Some(refusal) if refusal.is_bad_request() => {

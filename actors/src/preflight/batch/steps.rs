@@ -4,9 +4,6 @@
 //! Templates read values below *roots* such as `server`, `helper` and `row`. A check knows some of them from the
 //! snapshot and the predicted configuration. Others, such as the outputs of earlier steps, stay unknown. A failure is
 //! only reported if it is certain whatever the unknown values are. Steps with `once` are skipped, as in a renewal.
-//!
-//! A preflight check reports one *condition* for each topic, here `ConditionKind::Steps`. The condition fails with a
-//! `Problem`, is verified by adding it to `checks.observed`, or else stays unverified.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +32,6 @@ impl PreflightBatch<'_> {
             server.checks.observed.push(ConditionKind::Steps);
             return Ok(());
         }
-        // A problem that makes the steps of every server fail.
         if let Some(failure) = &self.provider_failure {
             return Err(failure.clone());
         }
@@ -46,7 +42,6 @@ impl PreflightBatch<'_> {
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
-        // Each root starts as an unknown value of its type, and the known ones replace that.
         let mut roots = unknown_roots(*self.site.attempt.features);
         roots.extend(known);
 
@@ -54,8 +49,7 @@ impl PreflightBatch<'_> {
         // A failure is not certain if the step may be skipped.
         let certain = failing.iter().find(|step| step.is_certain);
 
-        // `reads_facts` marks a result that may change with the server's facts, so that operators see which facts it is
-        // based on. If a step fails, only that step matters for this.
+        // Operators are shown on which facts a result is based. If a step fails, only that step matters for this.
         let deciding = steps.iter().filter(|step| certain.is_none_or(|failed| failed.name == step.spec.name));
         if has_facts && read_facts(deciding) {
             server.checks.reads_facts.push(ConditionKind::Steps);

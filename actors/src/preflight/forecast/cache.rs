@@ -1,10 +1,9 @@
 //! Caches the result of each server's latest preflight check. The loop in `preflight/forecast/` fills the cache, and renewal
 //! decisions and reports read it. Results are not stored, because each instance can compute them again.
 //!
-//! A result depends on the server's *snapshot*, the copy of its last provisioning attempt, and on the *edition*, a
-//! string that stands for all other inputs, such as the rules and our keys. A new snapshot removes the result. A new
-//! edition only makes it *stale*: the server is queued for another check, and the old result stays readable until
-//! then.
+//! A result depends on the server's *snapshot*, the copy of its last provisioning attempt, and on inputs that all
+//! servers share, such as the rules and our keys. A new snapshot removes the result. New shared inputs only make it
+//! *stale*: the server is queued for another check, and the old result stays readable until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,16 +16,16 @@ use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
 pub(crate) struct PreflightResults {
-    /// Each result (`PreflightResult`), and when its check began. Boxed, because the nodes of the map are often half empty.
-    found: BTreeMap<Identity, (Box<PreflightResult>, UnixMillis)>,
+    /// Each result, and when its check began. Boxed, because the nodes of the map are often half empty.
+    results: BTreeMap<Identity, (Box<PreflightResult>, UnixMillis)>,
     /// The servers that need a new check, including those without a result.
     stale: BTreeSet<Identity>,
     /// Since when inventory lookups for these servers have gone unanswered.
     lookup_failing_since: BTreeMap<Identity, UnixMillis>,
     /// Stands for all inputs of the results, other than the snapshots.
-    edition: String,
-    /// When one edition last replaced another.
-    edition_changed: UnixMillis,
+    inputs_version: String,
+    /// When `inputs_version` last changed.
+    inputs_changed_at: UnixMillis,
     /// Increases when a result is stored or marked as stale, so that cached summaries can be invalidated.
     generation: u64,
     /// Snapshots that are stored nowhere else, such as those of failed attempts, for `quartermaster helper test`.
@@ -35,63 +34,64 @@ pub(crate) struct PreflightResults {
 
 impl PreflightResults {
     pub(crate) fn get(&self, host: &Identity) -> Option<&PreflightResult> {
-        self.found.get(host).map(|(found, _)| found.as_ref())
+        self.results.get(host).map(|(result, _)| result.as_ref())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, &PreflightResult)> {
-        self.found.iter().map(|(host, (found, _))| (host, found.as_ref()))
+        self.results.iter().map(|(host, (result, _))| (host, result.as_ref()))
     }
 
-    pub(crate) fn found_at(&self, host: &Identity) -> Option<UnixMillis> {
-        self.found.get(host).map(|(_, at)| *at)
+    pub(crate) fn checked_at(&self, host: &Identity) -> Option<UnixMillis> {
+        self.results.get(host).map(|(_, at)| *at)
     }
 
     /// When the server's result was computed. `None` if it has none, or a stale one.
-    pub(crate) fn current_at(&self, host: &Identity) -> Option<UnixMillis> {
-        self.found.get(host).filter(|_| !self.stale.contains(host)).map(|(_, at)| *at)
+    pub(crate) fn checked_at_unless_stale(&self, host: &Identity) -> Option<UnixMillis> {
+        self.results.get(host).filter(|_| !self.stale.contains(host)).map(|(_, at)| *at)
     }
 
-    /// Whether the server was checked after this time, and with the present edition.
+    /// Whether the server was checked after this time, and with the present shared inputs.
     ///
-    /// A stale result counts too, if its edition is the present one. A check that finds an unexpected change marks all
-    /// results as stale, and a caller that works through many servers would otherwise have to start over. An unset
-    /// `since` (zero) asks for a result that is not stale.
+    /// A stale result counts too, if its shared inputs are the present ones. A check that finds an unexpected change
+    /// marks all results as stale, and a caller that works through many servers would otherwise have to start over. An
+    /// unset `since` (zero) asks for a result that is not stale.
     pub(crate) fn is_checked_since(&self, host: &Identity, since: UnixMillis) -> bool {
-        let Some((_, at)) = self.found.get(host).filter(|(_, at)| *at > since) else { return false };
-        !self.stale.contains(host) || (!since.is_unset() && *at > self.edition_changed)
+        let Some((_, at)) = self.results.get(host).filter(|(_, at)| *at > since) else { return false };
+        !self.stale.contains(host) || (!since.is_unset() && *at > self.inputs_changed_at)
     }
 
-    /// Whether the server's result is from an earlier edition, and not merely marked for another check.
-    pub(crate) fn predates_change(&self, host: &Identity) -> bool {
-        self.stale.contains(host) && self.found.get(host).is_some_and(|(_, at)| *at <= self.edition_changed)
+    /// Whether the server's result is from earlier shared inputs, and not merely marked for another check.
+    pub(crate) fn predates_input_change(&self, host: &Identity) -> bool {
+        self.stale.contains(host)
+            && self.results.get(host).is_some_and(|(_, at)| *at <= self.inputs_changed_at)
     }
 
     pub(crate) const fn stale(&self) -> &BTreeSet<Identity> {
         &self.stale
     }
 
-    pub(crate) fn edition(&self) -> &str {
-        &self.edition
+    pub(crate) fn inputs_version(&self) -> &str {
+        &self.inputs_version
     }
 
-    pub(crate) const fn edition_changed(&self) -> UnixMillis {
-        self.edition_changed
+    pub(crate) const fn inputs_changed_at(&self) -> UnixMillis {
+        self.inputs_changed_at
     }
 
     pub(crate) const fn generation(&self) -> u64 {
         self.generation
     }
 
-    pub(crate) fn set_edition(&mut self, edition: String, now: UnixMillis) {
-        if self.edition == edition {
+    pub(crate) fn set_inputs_version(&mut self, inputs_version: String, now: UnixMillis) {
+        if self.inputs_version == inputs_version {
             return;
         }
 
-        // The first edition after the start of the process replaces none, so it is not a change.
-        if !self.edition.is_empty() {
-            self.edition_changed = now;
+        // The first version after the start of the process replaces none, so it is not a change.
+        if !self.inputs_version.is_empty() {
+            self.inputs_changed_at = now;
         }
-        self.edition = edition;
+        self.inputs_version = inputs_version;
         self.mark_all_stale();
     }
 
@@ -99,17 +99,17 @@ impl PreflightResults {
     pub(crate) fn insert(
         &mut self,
         host: &Identity,
-        found: PreflightResult,
+        result: PreflightResult,
         at: UnixMillis,
     ) -> Option<PreflightResult> {
         self.generation += 1;
-        self.found.insert(host.clone(), (Box::new(found), at)).map(|(old, _)| *old)
+        self.results.insert(host.clone(), (Box::new(result), at)).map(|(old, _)| *old)
     }
 
-    /// Notes that the server's result was computed with `edition`. If that is the present one, the result is no
-    /// longer stale.
-    pub(crate) fn mark_current(&mut self, host: &Identity, edition: &str) {
-        if self.edition == edition && self.found.contains_key(host) {
+    /// Notes that the server's result was computed with this version of the shared inputs. If that is the present one,
+    /// the result is no longer stale.
+    pub(crate) fn mark_current(&mut self, host: &Identity, inputs_version: &str) {
+        if self.inputs_version == inputs_version && self.results.contains_key(host) {
             self.stale.remove(host);
         }
     }
@@ -122,25 +122,25 @@ impl PreflightResults {
     }
 
     pub(crate) fn remove(&mut self, host: &Identity) {
-        self.found.remove(host);
+        self.results.remove(host);
         self.lookup_failing_since.remove(host);
         self.stale.remove(host);
     }
 
     pub(crate) fn mark_stale(&mut self, host: &Identity) {
-        if self.found.contains_key(host) {
+        if self.results.contains_key(host) {
             self.stale.insert(host.clone());
             self.generation += 1;
         }
     }
 
     pub(crate) fn mark_all_stale(&mut self) {
-        self.stale.extend(self.found.keys().cloned());
+        self.stale.extend(self.results.keys().cloned());
         self.generation += 1;
     }
 
     pub(crate) fn mark_stale_where(&mut self, selects: fn(&PreflightResult) -> bool) {
-        let selected = self.found.iter().filter(|(_, (found, _))| selects(found));
+        let selected = self.results.iter().filter(|(_, (result, _))| selects(result));
         self.stale.extend(selected.map(|(host, _)| host.clone()));
         self.generation += 1;
     }
@@ -170,11 +170,11 @@ impl PreflightResults {
         selects: fn(&PreflightResult) -> bool,
     ) -> Vec<Identity> {
         let from = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.found.range((from, Bound::Unbounded));
+        let later = self.results.range((from, Bound::Unbounded));
         let earlier =
-            self.found.iter().take_while(|(host, _)| last.as_ref().is_some_and(|last| *host <= last));
+            self.results.iter().take_while(|(host, _)| last.as_ref().is_some_and(|last| *host <= last));
 
-        let selected = later.chain(earlier).filter(|(_, (found, _))| selects(found));
+        let selected = later.chain(earlier).filter(|(_, (result, _))| selects(result));
         let hosts: Vec<_> = selected.take(count).map(|(host, _)| host.clone()).collect();
         *last = hosts.last().cloned();
         hosts

@@ -28,7 +28,7 @@ fn is_confirmed(departure: &Departure, state: &TrackerState, brokers: &BTreeSet<
         Departure::Unmonitored(_) => false,
         Departure::UnknownBrokers(new) => brokers.iter().any(|known| share_a_broker(new, known)),
         Departure::UnknownSrvDomain { digest, .. } | Departure::NoBrokers { digest } => {
-            !state.records.are_untried(Some(*digest))
+            !state.records.are_brokers_untried(Some(*digest))
         }
     }
 }
@@ -36,19 +36,23 @@ fn is_confirmed(departure: &Departure, state: &TrackerState, brokers: &BTreeSet<
 impl Forecaster {
     /// Withdraws the problem of unknown brokers from each result for which a confirmed server uses one of them, or
     /// whose record was restored from a backup, so that the server's present brokers are not known.
-    pub(super) fn accept_confirmed_brokers(&self, cases: &[PreflightInput], results: &mut [PreflightResult]) {
-        if results.iter().all(|found| found.checks.departure.is_none()) {
+    pub(super) fn accept_confirmed_brokers(
+        &self,
+        inputs: &[PreflightInput],
+        results: &mut [PreflightResult],
+    ) {
+        if results.iter().all(|result| result.checks.departure.is_none()) {
             return;
         }
 
         let state = self.store.lock();
         let confirmed = confirmed_brokers(&state);
-        for (PreflightInput { host, .. }, found) in cases.iter().zip(results) {
-            let Some(departure) = found.checks.departure.take() else { continue };
+        for (PreflightInput { host, .. }, result) in inputs.iter().zip(results) {
+            let Some(departure) = result.checks.departure.take() else { continue };
             let is_restored = !matches!(departure, Departure::Unmonitored(_))
                 && state.records.get(host).is_some_and(|record| state.may_be_outdated(record));
             if is_restored || is_confirmed(&departure, &state, &confirmed) {
-                *found = found.clone().without(PreflightReason::ReplyUnfit, host.as_str());
+                *result = result.clone().without(PreflightReason::ReplyUnfit, host.as_str());
             }
         }
     }
@@ -57,7 +61,7 @@ impl Forecaster {
     pub(crate) fn departure(&self, host: &Identity, settings: BrokerSettings<'_>) -> Option<Departure> {
         let record = self.record_before_renewal(host);
         let snapshot = record.as_ref().and_then(|record| {
-            // A renamed server's snapshot is encrypted for the name in `way_back`.
+            // A renamed server's snapshot is encrypted for the name with which it was reprovisioned.
             self.store.snapshots().open(record.rollback_identity().unwrap_or(host), record.snapshot.as_ref()?)
         });
         let mut present = snapshot.as_ref().map_or_default(|snapshot| snapshot.sent.broker_settings());

@@ -1,5 +1,5 @@
 //! Fetches the current facts of running servers, and runs their preflight checks with them. `mod.rs` passes every
-//! batch through `check_cases`.
+//! batch through `check_with_current_facts`.
 //!
 //! Facts can change after provisioning, so the stored ones may predict the wrong result. A server is only asked if
 //! the rules, the helper or a step read facts, and if it reads no other fact files than in provisioning mode, whose
@@ -49,33 +49,28 @@ const REFUSAL_LASTS: Duration = Duration::from_mins(10);
 type RawFields = BTreeMap<String, Box<RawValue>>;
 
 /// Whether the result blocks the server's renewal, and other facts might change that.
-pub(super) fn is_blocked_by_facts(found: &PreflightResult) -> bool {
-    // The digest is zero unless the check has used current facts that differ from the stored ones. `Decided` is the
-    // condition "the rules or the helper produce a usable configuration".
-    let has_changed_facts = found.checks.facts_digest() != 0;
-    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
+pub(super) fn is_blocked_by_facts(result: &PreflightResult) -> bool {
+    let has_changed_facts = result.checks.facts_digest() != 0;
+    let mut reasons = result.checks.problems.iter().map(|(reason, _)| *reason);
 
-    // `reason.may_depend_on_facts()` says that facts can cause this kind of failure at all. `reads_facts` lists the
-    // conditions whose checks may have read this server's facts. `depends_on_facts` requires both, and excludes a
-    // lookup that failed in an outage of the inventory service.
-    reasons.any(|reason| found.checks.depends_on_facts(reason))
-        || (found.shuts_down() && found.checks.reads_facts.contains(&ConditionKind::Decided))
-        || (found.would_fail() && has_changed_facts)
+    reasons.any(|reason| result.checks.depends_on_facts(reason))
+        || (result.shuts_down() && result.checks.reads_facts.contains(&ConditionKind::Decided))
+        || (result.would_fail() && has_changed_facts)
 }
 
 /// Why the rules or the helper produce no usable configuration for the server, if that reason can depend on facts.
-fn decision_failure(found: &PreflightResult) -> Option<PreflightReason> {
-    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
+fn decision_failure(result: &PreflightResult) -> Option<PreflightReason> {
+    let mut reasons = result.checks.problems.iter().map(|(reason, _)| *reason);
     reasons
         .find(|reason| ConditionKind::of(*reason) == ConditionKind::Decided && reason.may_depend_on_facts())
 }
 
 /// Whether only a second check, on the stored facts, can tell if the current facts are the cause.
-fn needs_comparison(found: &PreflightResult) -> bool {
+fn needs_comparison(result: &PreflightResult) -> bool {
     // A rate limit of the inventory service has nothing to do with the server.
-    let is_limited = found.checks.outage == Some(InventoryOutage::Limited);
-    let is_blocked = found.shuts_down() || decision_failure(found).is_some();
-    found.checks.facts_digest() != 0 && is_blocked && !is_limited
+    let is_rate_limited = result.checks.outage == Some(InventoryOutage::Limited);
+    let is_blocked = result.shuts_down() || decision_failure(result).is_some();
+    result.checks.facts_digest() != 0 && is_blocked && !is_rate_limited
 }
 
 /// Changes the reason to `facts_changed` for a failure or shutdown that occurs with the current facts, but not with
@@ -90,8 +85,7 @@ fn attribute_to_facts(
     let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
 
     if current.shuts_down() && !stored.shuts_down() {
-        // `changes` lists what reprovisioning would change, and here its only entry is the shutdown. Replace that with
-        // a failure that names the facts.
+        // The only change is the shutdown. Replace it with a failure that names the facts.
         current.changes.clear();
         current.checks.problems.push(changed("would be shut down"));
     } else if let Some(problem) =
@@ -164,9 +158,8 @@ impl Forecaster {
     pub async fn fetch_facts(&self, hosts: &[Identity]) {
         let Some(preflight_checker) = &self.settings.preflight_checker else { return };
 
-        // `edition` returns a version string of the rules, which we don't need. As a side effect it reloads changed
-        // rules, which may have begun to read facts.
-        preflight_checker.edition().await;
+        // This reloads changed rules, which may have begun to read facts.
+        preflight_checker.refresh_inputs_version().await;
         self.fetch_where(hosts, |_, _| true).await;
     }
 
@@ -184,16 +177,16 @@ impl Forecaster {
     /// Most servers are not asked for their facts:
     ///
     /// 1. Facts are fetched first if they may have blocked the server's last check, if the server is about to be
-    ///    reprovisioned, or if the cache has evicted them to make room (`is_evicted`).
+    ///    reprovisioned, or if the cache has evicted them to make room.
     /// 2. All servers are checked with the cached facts, or else with the stored ones.
     /// 3. Servers that may now be blocked by their facts are asked, and are checked again if the facts differ.
-    pub(super) async fn check_cases(
+    pub(super) async fn check_with_current_facts(
         &self,
         preflight_checker: &dyn PreflightPort,
         trigger: CheckTrigger,
-        cases: &[PreflightInput],
+        inputs: &[PreflightInput],
     ) -> Vec<PreflightResult> {
-        let hosts: Vec<_> = cases.iter().map(|case| case.host.clone()).collect();
+        let hosts: Vec<_> = inputs.iter().map(|input| input.host.clone()).collect();
         let is_wanted = |host: &Identity, entry: Option<&FactEntry>| {
             let was_blocked =
                 self.store.lock().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
@@ -203,30 +196,32 @@ impl Forecaster {
             is_needed && self.may_refetch(host, entry, trigger)
         };
         self.fetch_where(&hosts, is_wanted).await;
-        let mut results = self.check_with_known_facts(preflight_checker, trigger, cases).await;
+        let mut results = self.check_with_known_facts(preflight_checker, trigger, inputs).await;
 
         // Outdated facts must not block a server, so fetch the facts of those that have only just failed, and check
         // them again if the facts differ.
-        let blocked = cases.iter().zip(&results).filter(|(_, found)| is_blocked_by_facts(found));
-        let blocked: Vec<_> = blocked.map(|(case, _)| case.host.clone()).collect();
+        let blocked = inputs.iter().zip(&results).filter(|(_, result)| is_blocked_by_facts(result));
+        let blocked: Vec<_> = blocked.map(|(input, _)| input.host.clone()).collect();
         let asked = self.fetch_where(&blocked, |host, entry| self.may_refetch(host, entry, trigger)).await;
 
         let mut repeated = Vec::new();
-        for (case, found) in cases.iter().zip(&mut results).filter(|(case, _)| asked.contains(&case.host)) {
+        for (input, result) in
+            inputs.iter().zip(&mut results).filter(|(input, _)| asked.contains(&input.host))
+        {
             let version =
-                self.facts.lock().get(&case.host).and_then(|entry| Some(entry.facts.as_ref()?.version));
+                self.facts.lock().get(&input.host).and_then(|entry| Some(entry.facts.as_ref()?.version));
             // The facts are the same as in the check, so the result stays, and only notes when they were fetched.
-            if version.map_or(0, |version| version.digest) == found.checks.facts_digest() {
-                *found = found.clone().with_current_facts(version, case.host.as_str());
+            if version.map_or(0, |version| version.digest) == result.checks.facts_digest() {
+                *result = result.clone().with_current_facts(version, input.host.as_str());
             } else {
-                repeated.push((case.clone(), found));
+                repeated.push((input.clone(), result));
             }
         }
 
-        let (cases, places): (Vec<_>, Vec<_>) = repeated.into_iter().unzip();
-        let repeated = self.check_with_known_facts(preflight_checker, trigger, &cases).await;
-        for (place, found) in places.into_iter().zip(repeated) {
-            *place = found;
+        let (inputs, places): (Vec<_>, Vec<_>) = repeated.into_iter().unzip();
+        let repeated = self.check_with_known_facts(preflight_checker, trigger, &inputs).await;
+        for (place, result) in places.into_iter().zip(repeated) {
+            *place = result;
         }
         results
     }
@@ -244,62 +239,61 @@ impl Forecaster {
         }
 
         let overlaid =
-            |case: &PreflightInput| match self.case_with_current_facts(preflight_checker.keys(), case) {
-                Some((case, version)) => (case, Some(version)),
-                None => (case.clone(), None),
+            |input: &PreflightInput| match self.input_with_current_facts(preflight_checker.keys(), input) {
+                Some((input, version)) => (input, Some(version)),
+                None => (input.clone(), None),
             };
-        let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
-        // `run_final_preflight` adds the checks that are too costly for a whole fleet.
+        let (inputs, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
         let mut results = match trigger {
-            CheckTrigger::BeforeReprovision => preflight_checker.run_final_preflight(&cases).await,
+            CheckTrigger::BeforeReprovision => preflight_checker.run_final_preflight(&inputs).await,
             CheckTrigger::Background | CheckTrigger::OnDemand => {
-                preflight_checker.run_preflight(&cases).await
+                preflight_checker.run_preflight(&inputs).await
             }
         };
-        self.accept_confirmed_brokers(&cases, &mut results);
+        self.accept_confirmed_brokers(&inputs, &mut results);
 
         let mut in_doubt = Vec::new();
-        for ((case, version), found) in stored.iter().zip(versions).zip(&mut results) {
+        for ((input, version), result) in stored.iter().zip(versions).zip(&mut results) {
             if version.is_some() {
-                *found = found.clone().with_current_facts(version, case.host.as_str());
+                *result = result.clone().with_current_facts(version, input.host.as_str());
             }
-            if needs_comparison(found) {
-                in_doubt.push((case.clone(), found));
+            if needs_comparison(result) {
+                in_doubt.push((input.clone(), result));
             }
         }
 
-        let (cases, places): (Vec<_>, Vec<_>) = in_doubt.into_iter().unzip();
-        if !cases.is_empty() {
-            let mut with_stored_facts = preflight_checker.run_preflight(&cases).await;
-            self.accept_confirmed_brokers(&cases, &mut with_stored_facts);
-            for ((case, place), stored) in cases.iter().zip(places).zip(with_stored_facts) {
-                *place = attribute_to_facts(&case.host, place.clone(), &stored);
+        let (inputs, places): (Vec<_>, Vec<_>) = in_doubt.into_iter().unzip();
+        if !inputs.is_empty() {
+            let mut with_stored_facts = preflight_checker.run_preflight(&inputs).await;
+            self.accept_confirmed_brokers(&inputs, &mut with_stored_facts);
+            for ((input, place), stored) in inputs.iter().zip(places).zip(with_stored_facts) {
+                *place = attribute_to_facts(&input.host, place.clone(), &stored);
             }
         }
         results
     }
 
-    /// The case with the server's cached facts merged in, and their version. `None` if only the stored facts are
+    /// The input with the server's cached facts merged in, and their version. `None` if only the stored facts are
     /// known.
-    fn case_with_current_facts(
+    fn input_with_current_facts(
         &self,
         keys: &SnapshotKeys,
-        case: &PreflightInput,
+        input: &PreflightInput,
     ) -> Option<(PreflightInput, FactsVersion)> {
-        let entry = self.facts.lock().get(&case.host)?.clone();
-        let stored = keys.open(&case.host, case.snapshot.as_ref()?)?;
+        let entry = self.facts.lock().get(&input.host)?.clone();
+        let stored = keys.open(&input.host, input.snapshot.as_ref()?)?;
         if stored.taken != entry.stored_at {
             // The server has been provisioned since.
-            self.facts.lock().remove(&case.host);
+            self.facts.lock().remove(&input.host);
             return None;
         }
 
         let CurrentFacts { version, changed } = entry.facts?;
         let snapshot = match changed {
-            Some(changed) => Some(snapshot_with(keys, &case.host, stored, &changed)?),
-            None => case.snapshot.clone(),
+            Some(changed) => Some(snapshot_with(keys, &input.host, stored, &changed)?),
+            None => input.snapshot.clone(),
         };
-        Some((PreflightInput { host: case.host.clone(), snapshot }, version))
+        Some((PreflightInput { host: input.host.clone(), snapshot }, version))
     }
 
     /// Whether the server was last asked for its facts at least `age` ago.
@@ -310,9 +304,6 @@ impl Forecaster {
     }
 
     /// Whether a check may ask the server for its facts, without an operator having asked for that.
-    ///
-    /// The trigger `OnDemand` means that an operator is waiting, or that renewal is choosing its candidates.
-    /// `Unavailable` means that the server has refused, or that its reply could not be used.
     fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, trigger: CheckTrigger) -> bool {
         let is_due = entry.is_none_or(|entry| match entry.last_fetch {
             LastFetch::Answered if entry.is_evicted => true,
@@ -322,7 +313,6 @@ impl Forecaster {
             LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
             LastFetch::Unavailable | LastFetch::OtherFiles => self.is_older(entry, REFUSAL_LASTS),
         });
-        // A *silent* server did not answer the last ping or fleet scan.
         is_due && !self.store.lock().is_silent(host)
     }
 
@@ -365,7 +355,7 @@ impl Forecaster {
 
         let answer = if !stored.has_facts() {
             // Without stored facts to merge into, those that only exist in provisioning mode might be missing. So the
-            // server is not asked. `Refused` is borrowed for its effect: the facts count as `Unavailable`.
+            // server is not asked, and is treated as if it had refused.
             InventoryAnswer::Refused
         } else if Instant::now() < batch_end {
             let end = batch_end.min(Instant::now() + ANSWER_WITHIN);
@@ -403,7 +393,7 @@ impl Forecaster {
     }
 
     async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
-        // The configuration may have renamed the server. The ping finds the connection (`route`) on which it answers.
+        // The ping finds the connection on which the server answers.
         let running = self.store.lock().records.running_name(host);
         match self.store.ping(&running).await {
             PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,

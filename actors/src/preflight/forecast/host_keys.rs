@@ -22,8 +22,6 @@ impl Forecaster {
             return;
         };
 
-        // `note_renaming` lets `quartermaster host` show that the two names belong to one machine. It returns false if
-        // that was known already.
         let is_new = self.store.lock_mut().note_renaming(missing, name);
         if is_new {
             tracing::warn!(component = "rollout", host = %name, "this machine has the SSH host key of {missing}, which did not come back \
@@ -33,7 +31,7 @@ impl Forecaster {
 
     /// A sentence for operators that says in which cases this server can be rolled back. `None` without
     /// `renewal.put_back`, or if the server has no snapshot.
-    pub(crate) fn protection(&self, host: &Identity) -> Option<String> {
+    pub(crate) fn rollback_note(&self, host: &Identity) -> Option<String> {
         if !self.store.is_rollback_enabled() {
             return None;
         }

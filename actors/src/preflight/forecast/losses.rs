@@ -2,15 +2,15 @@
 //! automatic pause of the canary rollout can end without an operator.
 //!
 //! If another server is in service with the same configuration, the machine itself may be at fault. The background loop
-//! in `mod.rs` stores that as `ReplyWorks` in the machine's record, where all instances see it. The loss still counts,
-//! but if all losses are blameless, single probe servers may test whether the pause can end.
+//! in `mod.rs` stores that as `ConfigurationWorksElsewhere` in the machine's record, where all instances see it. The
+//! loss still counts, but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
 //! Only the responsible instance, which renews servers, adds an explanation to a record.
 
 use quartermaster_proto::choria::Identity;
 
 use super::Forecaster;
-use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
+use crate::servers::record::{LossCause, RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::snapshot::SealedSnapshot;
 
@@ -20,7 +20,7 @@ const MAX_OPENED: usize = 256;
 /// Whether a new machine was sent a configuration and has not come up.
 fn is_lost_new_server(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
-        && record.change.as_ref().is_some_and(|change| !change.is_renewal)
+        && record.provisioning.as_ref().is_some_and(|provisioning| !provisioning.is_renewal)
         && !record.is_reprovisioning()
 }
 
@@ -33,14 +33,13 @@ impl Forecaster {
         let (lost, serving) = snapshots_to_compare(&self.store.lock());
 
         // The snapshots are decrypted without holding the lock.
-        // A *shape* is the summary of what a server was sent, with its own name masked.
-        let shape = |host: &Identity, sealed: &SealedSnapshot| {
-            Some(self.store.snapshots().open(host, sealed)?.sent.shape(host))
+        let masked = |host: &Identity, sealed: &SealedSnapshot| {
+            Some(self.store.snapshots().open(host, sealed)?.sent.with_name_masked(host))
         };
-        let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
+        let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| masked(host, sealed)).collect();
 
         for (host, sealed) in lost {
-            let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
+            let is_blameless = masked(&host, &sealed).is_some_and(|masked| working.contains(&masked));
             let state = &mut *self.store.lock_mut();
             // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
@@ -48,7 +47,11 @@ impl Forecaster {
             };
 
             if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
-                self.store.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
+                self.store.apply(
+                    state,
+                    &host,
+                    RecordEvent::LossExplained(LossCause::ConfigurationWorksElsewhere),
+                );
             }
         }
     }
@@ -66,7 +69,7 @@ fn snapshots_to_compare(state: &TrackerState) -> (Snapshots, Snapshots) {
 
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
         is_lost_new_server(record)
-            && record.insight().is_none()
+            && record.loss_cause().is_none()
             && state.records.canary_limits().counts_loss(host)
     });
     let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();

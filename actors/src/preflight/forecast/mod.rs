@@ -4,9 +4,9 @@
 //! it from the server's *snapshot*, the encrypted copy of what the server reported and was sent. This module decides
 //! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server.
 //!
-//! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
-//! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
-//! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
+//! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All results
+//! become stale when their shared inputs change: the rules, their lookup table, the helper, our configuration and keys,
+//! the last restore from a backup, and whether this instance renews servers.
 //!
 //! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
 //! the snapshot (`snapshot/store`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
@@ -67,8 +67,8 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 
 /// Whether the result blocks a renewal, and might stop doing so without a change of our files. That is a predicted
 /// failure, or a predicted shutdown that the server's facts may have caused.
-fn is_blocked(found: &PreflightResult) -> bool {
-    found.would_fail() || is_blocked_by_facts(found)
+fn is_blocked(result: &PreflightResult) -> bool {
+    result.would_fail() || is_blocked_by_facts(result)
 }
 
 /// The renewal forecast: what would happen to each server if it were reprovisioned now.
@@ -100,15 +100,13 @@ impl Forecaster {
         // The name at which the next batch of stale servers starts. Batches go round-robin in the order of names.
         let mut position = None;
         let mut is_sample_pending = false;
-        // The progress of `move_facts_out_of_records` through all records.
         let mut conversion = ConversionPass::default();
 
         loop {
             self.invalidate_if_inputs_changed().await;
             self.invalidate_rebound_names();
 
-            // `pace` slows the checks down while the inventory service fails or has a rate limit.
-            let allowed = pace.allowance(self.batch(), Instant::now());
+            let allowed = pace.allowance(self.batch_size(), Instant::now());
             let stale = self.next_stale_batch(&mut generation, position.as_ref(), allowed);
             if allowed > 0 && stale.is_empty() {
                 pace.note_idle(Instant::now());
@@ -129,7 +127,7 @@ impl Forecaster {
                     let failing =
                         preflight_results.select_round_robin(&mut last_failing, allowed, is_blocked);
                     let good =
-                        preflight_results.select_round_robin(&mut last_good, 1, |found| !is_blocked(found));
+                        preflight_results.select_round_robin(&mut last_good, 1, |result| !is_blocked(result));
                     [failing, good].concat()
                 };
                 let tally = self.run_preflight_batch(CheckTrigger::Background, &sample).await;
@@ -138,15 +136,12 @@ impl Forecaster {
             }
 
             if is_time_to_sample {
-                // A route is the broker to which a server's provisioning.jwt leads. Routes are checked separately,
-                // because samples would take long to reach the few servers of an older image that names other
-                // brokers.
-                if preflight_checker.have_routes_changed().await {
+                // Routes are checked separately, because samples would take long to reach the few servers of an older
+                // image that names other brokers.
+                if preflight_checker.recheck_routes().await {
                     self.store.lock_mut().records.preflight_results.mark_all_stale();
                 }
-                // A new server that did not come up allows probes if its configuration works on another server.
                 self.mark_blameless_losses();
-                // Drops the current facts of servers that no longer have a record.
                 self.prune_facts();
                 sampled_at = Instant::now();
             }
@@ -201,7 +196,7 @@ impl Forecaster {
     }
 
     /// The number of servers in a full batch.
-    fn batch(&self) -> usize {
+    fn batch_size(&self) -> usize {
         match self.decider() {
             Some(Decider::HelperWithDryRuns(at_once)) => (2 * at_once).min(SMALL_BATCH),
             Some(Decider::RulesOverHttp) => SMALL_BATCH,
@@ -209,33 +204,29 @@ impl Forecaster {
         }
     }
 
-    /// Marks all results as stale if the edition has changed.
+    /// Marks all results as stale if the inputs that they share have changed.
     async fn invalidate_if_inputs_changed(&self) {
         let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        // `digest` identifies the current helper and configuration.
-        let files = preflight_checker.edition().await + self.store.digest().as_str();
+        let files = preflight_checker.refresh_inputs_version().await + self.store.digest().as_str();
         let is_responsible = self.store.is_responsible();
 
         let state = &mut *self.store.lock_mut();
-        // `signer_expires` and `signer_error` describe our signing key. `restored` is when an instance last started
-        // with records that may be outdated, such as those of a backup.
-        let edition = format!(
+        let inputs_version = format!(
             "{files} {is_responsible} {:?} {} {:?}",
             state.records.schedule().signer_expires,
             state.signer_error().is_some(),
-            state.orders().restored
+            state.orders().restored_at
         );
-        state.records.preflight_results.set_edition(edition, self.store.now_ms());
+        state.records.preflight_results.set_inputs_version(inputs_version, self.store.now_ms());
     }
 
     /// Marks a server's result as stale if its name was bound to another machine, here or on another instance.
     fn invalidate_rebound_names(&self) {
         let Some(admissions) = self.store.admissions() else { return };
-        let names = admissions.take_rebound();
+        let names = admissions.take_rebound_names();
 
         let records = &mut self.store.lock_mut().records;
         for name in names {
-            // A server that its configuration has renamed keeps its record under the original name.
             let host = records.recorded_name(&name).clone();
             records.preflight_results.mark_stale(&host);
         }
@@ -251,7 +242,7 @@ impl Forecaster {
     pub(crate) async fn preflight_before_reprovision(&self, host: &Identity) -> Option<bool> {
         let tally =
             self.run_preflight_batch(CheckTrigger::BeforeReprovision, std::slice::from_ref(host)).await;
-        (!tally.has_unreadable_facts).then_some(tally.is_limited)
+        (!tally.has_unreadable_facts).then_some(tally.is_rate_limited)
     }
 
     /// Checks the candidates for renewal that have no current result.
@@ -262,9 +253,11 @@ impl Forecaster {
         let is_costly = self.uses_helper_or_http();
         hosts.retain(|host| {
             let preflight_results = &self.store.lock().records.preflight_results;
-            // `found_at` is the time of any result, and `current_at` only of one that is not stale.
-            let checked_at =
-                if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
+            let checked_at = if is_costly {
+                preflight_results.checked_at(host)
+            } else {
+                preflight_results.checked_at_unless_stale(host)
+            };
             checked_at.is_none()
         });
         self.run_preflight(&hosts).await;
@@ -277,22 +270,22 @@ impl Forecaster {
             return BatchTally::default();
         };
 
-        let edition = self.store.lock().records.preflight_results.edition().to_owned();
+        let inputs_version = self.store.lock().records.preflight_results.inputs_version().to_owned();
         let began = self.store.now_ms();
-        let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
+        let inputs: Vec<_> = hosts.iter().filter_map(|host| self.preflight_input(host)).collect();
         // Each digest changes when the cluster's bucket receives other stored facts of that server.
         let digests: Vec<_> =
             hosts.iter().map(|host| self.store.snapshots().shared_facts_digest(host)).collect();
-        let (cases, unreadable) = if preflight_checker.needs_facts().await {
-            self.load_facts(cases).await
+        let (inputs, unreadable) = if preflight_checker.needs_facts().await {
+            self.load_facts(inputs).await
         } else {
-            (cases, Vec::new())
+            (inputs, Vec::new())
         };
-        // Fetches current facts where they are needed, and returns one result for each case, in order.
-        let found = self.check_cases(preflight_checker.as_ref(), trigger, &cases).await;
+        let checked = self.check_with_current_facts(preflight_checker.as_ref(), trigger, &inputs).await;
 
-        let results = cases.into_iter().zip(found).collect();
-        let tally = self.store_batch_results(FinishedBatch { trigger, edition, began, results, unreadable });
+        let results = inputs.into_iter().zip(checked).collect();
+        let tally =
+            self.store_batch_results(FinishedBatch { trigger, inputs_version, began, results, unreadable });
 
         // Facts reach the bucket after their record, and so may have arrived during the check.
         for (host, digest) in hosts.iter().zip(digests) {
@@ -303,17 +296,17 @@ impl Forecaster {
         tally
     }
 
-    /// Attaches the stored facts to each case. The second list has the cases whose facts can't be read.
+    /// Attaches the stored facts to each input. The second list has the inputs whose facts can't be read.
     async fn load_facts(
         &self,
-        cases: Vec<PreflightInput>,
+        inputs: Vec<PreflightInput>,
     ) -> (Vec<PreflightInput>, Vec<(PreflightInput, FactsUnreadable)>) {
         let snapshots = self.store.snapshots();
-        let loads: Vec<_> = cases
+        let loads: Vec<_> = inputs
             .iter()
-            .map(|case| {
+            .map(|input| {
                 OptionFuture::from(
-                    case.snapshot.clone().map(|sealed| snapshots.with_facts(&case.host, sealed)),
+                    input.snapshot.clone().map(|sealed| snapshots.with_facts(&input.host, sealed)),
                 )
             })
             .collect();
@@ -321,17 +314,17 @@ impl Forecaster {
 
         let mut loaded = Vec::new();
         let mut unreadable = Vec::new();
-        for (case, snapshot) in cases.into_iter().zip(snapshots) {
+        for (input, snapshot) in inputs.into_iter().zip(snapshots) {
             match snapshot.transpose() {
-                Ok(snapshot) => loaded.push(PreflightInput { snapshot, ..case }),
-                Err(error) => unreadable.push((case, error)),
+                Ok(snapshot) => loaded.push(PreflightInput { snapshot, ..input }),
+                Err(error) => unreadable.push((input, error)),
             }
         }
         (loaded, unreadable)
     }
 
     /// The input for a server's check. `None` if it has no record, or its network is not monitored.
-    fn case(&self, host: &Identity) -> Option<PreflightInput> {
+    fn preflight_input(&self, host: &Identity) -> Option<PreflightInput> {
         let snapshot =
             self.store.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
         Some(PreflightInput { host: host.clone(), snapshot })
@@ -346,7 +339,7 @@ impl Forecaster {
         }
 
         let mut done = 0;
-        for batch in hosts.chunks(self.batch() * self.threads()) {
+        for batch in hosts.chunks(self.batch_size() * self.threads()) {
             let running = spawn(Arc::clone(self).preflight_on_threads(batch.to_vec()));
             let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
             if !is_finished {
@@ -371,7 +364,7 @@ impl Forecaster {
 
     /// Checks the first batch on this thread, and each further batch on a thread of its own.
     async fn preflight_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
-        let mut batches = hosts.chunks(self.batch());
+        let mut batches = hosts.chunks(self.batch_size());
         let first = batches.next().unwrap_or_default();
         let others: Vec<_> = batches.map(|batch| self.start_thread(batch.to_vec())).collect();
 
@@ -405,7 +398,7 @@ impl Forecaster {
         self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
         let preflight_results = &self.store.lock().records.preflight_results;
         let is_behind = |host: &&Identity| {
-            preflight_results.current_at(host).is_none() && preflight_results.get(host).is_some()
+            preflight_results.checked_at_unless_stale(host).is_none() && preflight_results.get(host).is_some()
         };
         hosts.iter().filter(is_behind).count()
     }
@@ -426,7 +419,9 @@ impl Forecaster {
         let mut older = {
             let preflight_results = &self.store.lock().records.preflight_results;
             let older = hosts.iter().filter(|host| !preflight_results.is_checked_since(host, since));
-            older.map(|host| (preflight_results.current_at(host), host.clone())).collect::<Vec<_>>()
+            older
+                .map(|host| (preflight_results.checked_at_unless_stale(host), host.clone()))
+                .collect::<Vec<_>>()
         };
         older.sort();
 
@@ -442,7 +437,6 @@ impl Forecaster {
     /// and the helper allows no dry runs.
     pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn PreflightPort> {
         let preflight_checker = self.settings.preflight_checker.as_deref()?;
-        // `Decider::Helper` is a helper without dry runs.
         (self.store.has_fleet_connection() || preflight_checker.decider() != Decider::Helper)
             .then_some(preflight_checker)
     }

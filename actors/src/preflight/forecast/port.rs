@@ -55,14 +55,15 @@ pub trait PreflightPort: Send + Sync {
     /// so a later preflight check can compare its own probe with one from a time when they worked.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
 
-    /// Whether any server's provisioning.jwt leads to a different broker than at its last preflight check.
-    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
+    /// Probes the routes again, and returns whether any server's provisioning.jwt leads to a different broker than at
+    /// its last preflight check.
+    fn recheck_routes(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { false })
     }
 
-    /// A string that changes with the rules, their lookup table and our client identity. All preflight checks are
-    /// then repeated.
-    fn edition(&self) -> BoxFuture<'_, String>;
+    /// Reloads changed rules, and returns a string that changes with them, their lookup table, our client identity, or
+    /// a network's CA or issuer. All preflight checks are then repeated.
+    fn refresh_inputs_version(&self) -> BoxFuture<'_, String>;
 
     /// Why the rules in use are not those in the files. `None` if they are.
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
@@ -77,12 +78,15 @@ pub trait PreflightPort: Send + Sync {
         Box::pin(async { true })
     }
 
-    /// Runs the preflight checks. Returns one result for each case, in the same order.
-    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>>;
+    /// Runs the preflight checks. Returns one result for each input, in the same order.
+    fn run_preflight<'a>(&'a self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>>;
 
     /// Runs the final preflight checks just before the servers are reprovisioned. These may include checks that are
     /// too costly for a whole fleet, such as a trial certificate for each name.
-    fn run_final_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
-        self.run_preflight(cases)
+    fn run_final_preflight<'a>(
+        &'a self,
+        inputs: &'a [PreflightInput],
+    ) -> BoxFuture<'a, Vec<PreflightResult>> {
+        self.run_preflight(inputs)
     }
 }

@@ -5,13 +5,6 @@
 //! rules look servers up was unavailable, the check has shown nothing new. A background check then keeps the earlier
 //! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
 //! state, and gets the failure at once.
-//!
-//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its
-//! server again.
-//!
-//! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
-//! one in the snapshot. Its `checks` say how it came about. They have any `outage` of the inventory, and the
-//! `current_facts` if the check used facts fetched from the running server instead of only the stored ones.
 
 use std::time::Duration;
 
@@ -48,8 +41,8 @@ pub(super) enum CheckTrigger {
 /// A batch whose preflight checks have finished.
 pub(super) struct FinishedBatch {
     pub trigger: CheckTrigger,
-    /// The edition, which identifies the rules and keys in use, and the time when the batch started.
-    pub edition: String,
+    /// The version of the shared inputs, and the time, when the batch started.
+    pub inputs_version: String,
     pub began: UnixMillis,
     pub results: Vec<(PreflightInput, PreflightResult)>,
     /// The servers that were not checked, because their stored facts could not be read.
@@ -86,12 +79,12 @@ impl FleetImpact {
     }
 }
 
-/// Whether the stored result `other` uses newer facts than `found`, fetched after the check of `found` started at
+/// Whether the stored result `other` uses newer facts than `result`, fetched after the check of `result` started at
 /// `began`. Checks run concurrently, and a slow one must not replace such a result.
-fn has_newer_facts(other: &PreflightResult, found: &PreflightResult, began: UnixMillis) -> bool {
+fn has_newer_facts(other: &PreflightResult, result: &PreflightResult, began: UnixMillis) -> bool {
     let fetched =
         |result: &PreflightResult| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
-    fetched(other) > fetched(found) && fetched(other) >= Some(began)
+    fetched(other) > fetched(result) && fetched(other) >= Some(began)
 }
 
 /// How long background checks keep an earlier result during this kind of outage.
@@ -110,26 +103,25 @@ impl Forecaster {
         let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
         let mut impact = FleetImpact::None;
-        // The servers whose new result is stored.
         let mut settled = Vec::new();
 
-        for (PreflightInput { host, snapshot }, mut found) in batch.results {
+        for (PreflightInput { host, snapshot }, mut result) in batch.results {
             // The snapshot may have been replaced meanwhile.
             if state.records.get(&host).is_none_or(|record| record.snapshot != snapshot) {
                 continue;
             }
 
             let preflight_results = &mut state.records.preflight_results;
-            if preflight_results.get(&host).is_some_and(|other| has_newer_facts(other, &found, batch.began)) {
+            if preflight_results.get(&host).is_some_and(|other| has_newer_facts(other, &result, batch.began))
+            {
                 continue;
             }
 
-            if let Some(outage) = found.checks.outage {
-                // `note_failed_lookup` returns when this server's lookups began to fail.
+            if let Some(outage) = result.checks.outage {
                 let lasted = now.since(preflight_results.note_failed_lookup(&host, now));
                 // The background loop sets its pace by the tally.
                 tally.failed_lookups += 1;
-                tally.is_limited |= outage == InventoryOutage::Limited;
+                tally.is_rate_limited |= outage == InventoryOutage::Limited;
 
                 if batch.trigger == CheckTrigger::Background && lasted < outage_tolerance(outage) {
                     tally.has_postponed = true;
@@ -137,14 +129,14 @@ impl Forecaster {
                     continue;
                 }
                 if lasted >= LONGEST_QUOTA {
-                    found.checks.outage = Some(InventoryOutage::Down);
+                    result.checks.outage = Some(InventoryOutage::Down);
                 }
             } else {
                 preflight_results.note_answered_lookup(&host);
                 tally.answered += 1;
             }
 
-            impact = impact.max(self.store_result(state, &host, found, batch.began));
+            impact = impact.max(self.store_result(state, &host, result, batch.began));
             settled.push(host);
         }
 
@@ -160,8 +152,8 @@ impl Forecaster {
             state.records.preflight_results.mark_stale(&host);
         }
 
-        // If nothing was stale (`was_complete`), no known change explains a different result, so other servers are
-        // checked too. While other results are stale, a changed result is expected, and doesn't trigger another pass.
+        // If nothing was stale, no known change explains a different result, so other servers are checked too. While
+        // other results are stale, a changed result is expected, and doesn't trigger another pass.
         let preflight_results = &mut state.records.preflight_results;
         match impact {
             FleetImpact::Change if was_complete => preflight_results.mark_all_stale(),
@@ -171,9 +163,9 @@ impl Forecaster {
             _ => {}
         }
 
-        // If the edition has changed meanwhile, the new results are already stale.
+        // If the shared inputs have changed meanwhile, the new results are already stale.
         for host in &settled {
-            preflight_results.mark_current(host, &batch.edition);
+            preflight_results.mark_current(host, &batch.inputs_version);
         }
         tally
     }
@@ -183,15 +175,14 @@ impl Forecaster {
         &self,
         state: &mut TrackerState,
         host: &Identity,
-        mut found: PreflightResult,
+        mut result: PreflightResult,
         at: UnixMillis,
     ) -> FleetImpact {
         let Some(record) = state.records.get(host) else { return FleetImpact::None };
-        // `may_be_outdated`: the records were restored from a backup, and the server may have changed since then. A
-        // predicted shutdown is kept, because it blocks the renewal. It is an entry of `changes`, and would be dropped
-        // with them.
-        if state.may_be_outdated(record) && !found.shuts_down() {
-            found = without_comparison(found);
+        // A predicted shutdown is kept, because it blocks the renewal. It is an entry of `changes`, and would be
+        // dropped with them.
+        if state.may_be_outdated(record) && !result.shuts_down() {
+            result = without_comparison(result);
         }
 
         if state
@@ -201,28 +192,27 @@ impl Forecaster {
             .is_some_and(|answer| answer.says == AuthorizationAnswer::Allows)
         {
             // The server has itself answered that it accepts our requests, which overrides the predicted refusal.
-            found = found.without(PreflightReason::CallerDenied, host.as_str());
+            result = result.without(PreflightReason::CallerDenied, host.as_str());
         }
 
-        let old = state.store_preflight_result(host, found.clone(), at);
-        let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
+        let old = state.store_preflight_result(host, result.clone(), at);
+        let has_other_reason = old.as_ref().is_none_or(|old| old.reason != result.reason);
 
         // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
-        if has_other_reason && found.would_fail() && self.store.has_fleet_connection() {
-            self.settings.recorder.preflight_failed(host.as_str(), &found.detail);
+        if has_other_reason && result.would_fail() && self.store.has_fleet_connection() {
+            self.settings.recorder.preflight_failed(host.as_str(), &result.detail);
         }
-        old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &found))
+        old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &result))
     }
 }
 
 /// The result for a server whose record was restored from a backup, so that its snapshot may be outdated. Only a
 /// predicted failure is still valid.
-fn without_comparison(mut found: PreflightResult) -> PreflightResult {
-    if found.would_fail() {
-        found.changes.clear();
-        // `observed` lists the conditions that were checked with complete input.
-        found.checks.observed.clear();
-        return found;
+fn without_comparison(mut result: PreflightResult) -> PreflightResult {
+    if result.would_fail() {
+        result.changes.clear();
+        result.checks.observed.clear();
+        return result;
     }
 
     let detail = "facts unknown: the stored record may predate the server's last provisioning".to_owned();

@@ -34,8 +34,7 @@ pub(super) struct CachedForecast {
 }
 
 impl CachedForecast {
-    /// Whether the summary may be reused. `summary_lifetime` allows that despite changes, for 50 ms per thousand
-    /// servers.
+    /// Whether the summary may be reused. In a large fleet, it is reused for a moment despite changes.
     fn is_usable(&self, generation: [u64; 2], servers: usize) -> bool {
         let age = self.made_at.elapsed();
         age < summary_lifetime(servers) || (self.generation == generation && age < SUMMARY_KEPT)
@@ -64,13 +63,12 @@ impl Forecaster {
     /// configuration to compare.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
         use PreflightReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
-        // The server's changed facts make the check fail, admission refuses it, or the rules fail or defer it.
-        let has_no_reply = |found: &PreflightResult| {
-            matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
+        let has_no_reply = |result: &PreflightResult| {
+            matches!(result.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
         };
 
         let records = &self.store.lock().records;
-        let failing = records.preflight_results.iter().filter(|(_, found)| has_no_reply(found));
+        let failing = records.preflight_results.iter().filter(|(_, result)| has_no_reply(result));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
@@ -78,7 +76,7 @@ impl Forecaster {
     /// The servers whose preflight result has this reason.
     pub fn with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
         let records = &self.store.lock().records;
-        let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
+        let matching = records.preflight_results.iter().filter(|(_, result)| result.reason == Some(reason));
         let hosts = matching.map(|(host, _)| host);
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
@@ -102,9 +100,9 @@ impl Forecaster {
         let mut hosts = self.servers();
         hosts.retain(|host| {
             // The forecast differs in one case: it counts a rate-limited lookup as not checked yet, and not as failing.
-            self.of(host).is_some_and(|found| {
-                found.reason == Some(reason)
-                    || found.for_renewal_forecast(host.as_str()).reason == Some(reason)
+            self.of(host).is_some_and(|result| {
+                result.reason == Some(reason)
+                    || result.for_renewal_forecast(host.as_str()).reason == Some(reason)
             })
         });
         hosts
@@ -136,8 +134,8 @@ impl Forecaster {
         hosts: impl IntoIterator<Item = &'a Identity>,
         named: usize,
     ) -> Vec<PreflightGroup> {
-        let found: Vec<_> = hosts.into_iter().filter_map(|host| Some((host, self.of(host)?))).collect();
-        PreflightGroup::collect(found.iter().map(|(host, found)| (host.as_str(), found)), named)
+        let results: Vec<_> = hosts.into_iter().filter_map(|host| Some((host, self.of(host)?))).collect();
+        PreflightGroup::collect(results.iter().map(|(host, result)| (host.as_str(), result)), named)
     }
 
     /// The counts for the whole fleet.
@@ -148,20 +146,18 @@ impl Forecaster {
         if let Some(cached) = &*last
             && cached.is_usable(generation, state.records.all().len())
         {
-            return self.with_present_figures(&state, cached.summary.clone());
+            return self.with_uncached_figures(&state, cached.summary.clone());
         }
 
         let summary = self.summarize(&state);
         *last = Some(CachedForecast { generation, made_at: Instant::now(), summary: summary.clone() });
-        self.with_present_figures(&state, summary)
+        self.with_uncached_figures(&state, summary)
     }
 
     /// Adds the figures that can change while all records stay the same.
-    fn with_present_figures(&self, state: &TrackerState, summary: RenewalForecast) -> RenewalForecast {
+    fn with_uncached_figures(&self, state: &TrackerState, summary: RenewalForecast) -> RenewalForecast {
         RenewalForecast {
-            // Whether a fleet scan has run.
-            has_fleet_scan: state.fleet_scan.was_taken(),
-            // The servers that count against `renewal.max_failures`.
+            has_fleet_scan: state.fleet_scan.has_completed_own_scan(),
             failed: state.renewal_tally().failed(),
             is_stopped: state.reported_stop().is_some(),
             // The attempts that have waited for a canary slot for longer than a server may take to come up.
@@ -179,7 +175,6 @@ impl Forecaster {
         for (host, record) in state.records.all() {
             counts.add(state, host, record, now);
             let is_serving = record.phase() == RecordPhase::Serving;
-            // With admission, counts the servers in service whose name is bound to no SSH host key.
             unbound += usize::from(has_admission && is_serving && !self.store.is_bound(host));
         }
 

@@ -30,7 +30,7 @@ pub(super) struct BatchTally {
     /// are checked again.
     pub has_postponed: bool,
     /// The inventory's quota is used up.
-    pub is_limited: bool,
+    pub is_rate_limited: bool,
     /// Some servers were not checked, because their stored facts could not be read. This doesn't affect the pace;
     /// only the final check before a reprovision request reads it.
     pub has_unreadable_facts: bool,
@@ -40,7 +40,7 @@ impl BatchTally {
     /// Whether to back off. A failed lookup alone is no reason: a server whose lookups have been failing for long is
     /// not postponed any more, and doesn't slow down the sweep while others are answered.
     const fn needs_backoff(self) -> bool {
-        self.has_postponed || self.is_limited || self.answered == 0
+        self.has_postponed || self.is_rate_limited || self.answered == 0
     }
 }
 
@@ -90,8 +90,8 @@ impl SweepPace {
 
     /// Notes that no server needs a check.
     ///
-    /// This restarts the count from which `follow_quota` estimates the quota, so that idle time doesn't lower the
-    /// estimate. While the sweep waits for the quota's reset, the count is kept for that estimate.
+    /// This restarts the count from which `set_rate_from_quota` estimates the quota, so that idle time doesn't lower
+    /// the estimate. While the sweep waits for the quota's reset, the count is kept for that estimate.
     pub(crate) const fn note_idle(&mut self, now: Instant) {
         if !self.waits_for_quota {
             self.answers = 0;
@@ -105,10 +105,10 @@ impl SweepPace {
             return;
         }
 
-        if tally.is_limited {
+        if tally.is_rate_limited {
             self.waits_for_quota = true;
         } else if self.waits_for_quota && tally.answered > 0 {
-            self.follow_quota(now);
+            self.set_rate_from_quota(now);
         } else if now >= self.gap_set + SPEED_UP_AFTER {
             self.gap /= 2;
             self.gap_set = now;
@@ -124,7 +124,7 @@ impl SweepPace {
 
     /// Sets the rate once the inventory answers again. Its quota is estimated as `answers` in the time since
     /// `counted_since`.
-    fn follow_quota(&mut self, now: Instant) {
+    fn set_rate_from_quota(&mut self, now: Instant) {
         let period = now.duration_since(self.counted_since);
         // Twice the time per answer is half of the rate that the quota allowed.
         self.gap = (period * 2 / self.answers.max(MIN_ANSWERS)).min(MAX_GAP);
