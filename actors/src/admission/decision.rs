@@ -181,7 +181,6 @@ impl Applicant {
         let is_reprovisioning = self.is_reprovisioned && binding.is_reprovisioned;
         let is_accepted = now < binding.open_until;
 
-        // The key to which the name is bound, and the key that the machine has attested.
         match (&binding.key, &self.key) {
             (Some(bound), Ok(shown)) if bound == shown => Ok(AdmittedAs::Owner),
             (Some(bound), Ok(_)) => Err(PendingReason::OtherKey(bound.clone())),

@@ -54,9 +54,6 @@ impl Admissions {
 
     /// The host key of the ephemeral owner that `applicant` would replace. `None` if the name is not reclaimable,
     /// or if the applicant is the owner itself.
-    ///
-    /// The applicant is a machine in provisioning mode that claims the name. Its `key` is an error if its attestation
-    /// has failed.
     pub(super) fn reclaimable_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
         let absent_key = self.reclaimable().get(&name_key(&applicant.name))?.clone();
 
@@ -76,8 +73,7 @@ impl Admissions {
         key: &MachineKey,
         keep_for: i64,
     ) -> Result<bool, BucketError> {
-        // The store applies this to the name's latest entry, and again after a conflicting write. `None` changes
-        // nothing.
+        // The store applies this to the name's latest entry, and again after a conflicting write.
         let free = |value: Option<&AdmissionValue>| {
             let old = NameEntry::of(value);
             if old.ephemeral.is_none() || old.binding.key.as_ref() != Some(key) {

@@ -37,8 +37,7 @@ impl Admissions {
         name: &Identity,
         keys: &[MachineKey],
     ) -> Result<Option<MachineKey>, BucketError> {
-        // The choice between several keys must take into account what other instances have just written, so `refresh`
-        // reads each entry from the cluster's bucket.
+        // The choice between several keys must take into account what other instances have just written.
         if keys.len() > 1 {
             let store_keys: Vec<_> = keys.iter().map(fingerprint_key).chain([name_key(name)]).collect();
             self.read_latest(name, &store_keys).await?;
@@ -49,8 +48,7 @@ impl Admissions {
     }
 
     fn rank(&self, key: &MachineKey, entry: &NameEntry) -> KeyRank {
-        // A vacancy remembers the machine that has lost the name, until the next one is admitted.
-        let former = entry.vacancy.as_ref().and_then(|vacancy| vacancy.key.as_ref());
+        let former_owner_key = entry.vacancy.as_ref().and_then(|vacancy| vacancy.key.as_ref());
 
         match self.store.get(&fingerprint_key(key)) {
             // The damaged entry may have been a revocation.
@@ -58,7 +56,7 @@ impl Admissions {
             Some(AdmissionValue::Key { removal: Some(removal) }) if removal.is_revoked => KeyRank::Revoked,
             _ if entry.binding.key.as_ref() == Some(key) => KeyRank::Bound,
             Some(AdmissionValue::Key { removal: Some(removal) }) => KeyRank::Removed(Reverse(removal.at_ms)),
-            _ if former == Some(key) => KeyRank::Former,
+            _ if former_owner_key == Some(key) => KeyRank::Former,
             _ => KeyRank::Unknown,
         }
     }

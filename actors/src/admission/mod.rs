@@ -12,9 +12,8 @@
 //! operators' commands. Machines lose their names in `removal.rs` and `ephemeral.rs`. They may keep running, so
 //! `succession.rs` distinguishes them from the name's next owner. See docs/admission.md#decommission-a-server.
 //!
-//! A machine can have two names: the one that it claims in provisioning mode, and another that its configuration
-//! gives it (`serves_as`). Both are bound to its key. The *applicant* is the machine that asks to be admitted. Its
-//! `key` is its verified host key, or the error of its attestation.
+//! A machine can have two names: the one that it claims in provisioning mode, and another that its configuration gives
+//! it (`serves_as`). Both are bound to its key.
 //!
 //! The store has one *entry* for each name, each invitation and each removed host key.
 
@@ -92,7 +91,6 @@ impl From<BucketError> for Refusal {
 
 /// The result of a positive admission decision, which `admit` writes to the store.
 struct Grant {
-    /// Whether the machine has the bound key (`Owner`), uses an invitation (`Invited`), or needs neither.
     admitted: AdmittedAs,
     /// The labels from the invitation or from `accept`, which the rules and the helper can read.
     labels: Labels,
@@ -146,13 +144,13 @@ impl AdmissionSettings {
 
 impl Admissions {
     /// Keeps the shared bucket and the local journal in sync, and never returns. If `is_watched` is true, the
-    /// caller delivers the bucket's changes to [`Self::copy_of`].
+    /// caller delivers the bucket's changes to [`Self::mirror_of_bucket`].
     pub(crate) async fn run(&self, is_watched: bool) {
         self.store.run(is_watched).await;
     }
 
     /// The receiver for changes in this bucket. `None` if admission entries are not stored in that bucket.
-    pub(crate) fn copy_of(&self, bucket: &str) -> Option<&dyn BucketCopy> {
+    pub(crate) fn mirror_of_bucket(&self, bucket: &str) -> Option<&dyn BucketCopy> {
         let own = self.store.bucket.as_ref()?.mirrored();
         if own.spec.name == bucket { Some(&self.store) } else { None }
     }
@@ -166,8 +164,8 @@ impl Admissions {
     }
 
     /// The names whose machine or labels have changed since the last call, in lower case.
-    pub(crate) fn take_rebound(&self) -> Vec<Identity> {
-        let keys = self.store.take_rebound();
+    pub(crate) fn take_rebound_names(&self) -> Vec<Identity> {
+        let keys = self.store.take_rebound_names();
         keys.iter().filter_map(|key| Identity::parse(key.strip_prefix(NAME)?).ok()).collect()
     }
 
@@ -214,8 +212,7 @@ impl Admissions {
         let entry = self.entry(&applicant.name);
 
         let stored = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
-        // `shown` is the stored invitation that the machine presented, even if it is invalid, so that a refusal can
-        // say why.
+        // An invalid invitation is kept here too, so that a refusal can say why.
         let shown = as_invitation(stored.as_ref());
         // An invitation only counts with host key attestation, because the name has to be bound to a verified key.
         let has_attestation = applicant.key.is_ok();
@@ -236,7 +233,6 @@ impl Admissions {
         binding.is_reprovisioned = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
-        // The rules in `decision.rs`. `is_reprovisioned` tells them that the server was sent a reprovision request.
         let admitted = applicant.decide(&self.settings, &binding, terms, now)?;
         let needs_room = admitted == AdmittedAs::Invited
             || (admitted == AdmittedAs::Permitted && !self.settings.is_implicit);
@@ -254,20 +250,17 @@ impl Admissions {
 
     /// Whether the machine is expected in provisioning mode, because its server was sent a reprovision request.
     fn is_reprovisioning(&self, applicant: &Applicant, entry: &NameEntry) -> bool {
-        // `applicant.is_called` comes from the server's record. A record in a bucket may be forged, so the flag that
-        // `note_reprovision_request` sets in our authenticated entry has to agree. Without a bucket, the record is in
-        // the journal, to which nobody else can write.
+        // `applicant.is_reprovisioned` comes from the server's record. A record in a bucket may be forged, so the flag
+        // that `note_reprovision_request` sets in our authenticated entry has to agree. Without a bucket, the record is
+        // in the journal, to which nobody else can write.
         let is_authentic = entry.binding.is_reprovisioned || self.store.bucket.is_none();
-        // `removal()` is set if an operator has removed the name's last owner, and no machine was admitted since.
         applicant.is_reprovisioned && is_authentic && entry.removal().is_none()
     }
 
     /// Admits the machine: counts the use of its invitation and binds its name. If the helper renames the machine,
     /// the new name `serves_as` is bound too.
     ///
-    /// `mark` is a piece of the host key that appears in the machine's facts. Requests use it to distinguish the
-    /// running server from earlier owners of the name. `labels` are the labels that the helper has seen. Returns
-    /// false, and does nothing, if they have changed since.
+    /// Returns false, and does nothing, if the labels have changed since the helper saw them.
     pub(crate) async fn admit(
         &self,
         applicant: &Applicant,
@@ -421,7 +414,6 @@ impl Admissions {
     pub(crate) fn end_keyless_admission(&self, name: &Identity) {
         self.store.change_in_background(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
-            // `is_reprovisioned` is the first exception, and `open_until` the second.
             let is_open = entry.binding.is_reprovisioned || entry.binding.open_until > 0;
             if !is_open {
                 return None;

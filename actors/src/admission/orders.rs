@@ -4,9 +4,6 @@
 //! An invitation is a join token, and only the digest of its secret is stored. `accept` binds a name to a host key
 //! directly, without an invitation. All instances of a cluster receive the same command, so repeating one is
 //! harmless.
-//!
-//! `store.change` edits one entry atomically, and returns whether it has changed. Its closure gets the current value,
-//! and returns the new one, or `None` to keep it. The closure runs again if another instance has written in between.
 
 use std::cmp::Reverse;
 
@@ -100,7 +97,6 @@ impl Admissions {
         digest: &InvitationDigest,
         new: NameInvitation,
     ) -> Result<InvitationView, OrderError> {
-        // `false`: the invitation is not ephemeral.
         self.store_invitation(digest, new, false).await
     }
 
@@ -202,7 +198,6 @@ impl Admissions {
     /// changed.
     pub async fn accept_machine(&self, name: &Identity, order: Acceptance) -> Result<bool, OrderError> {
         let Acceptance { key, labels, is_in_use } = order;
-        // Until `open_until`, any machine may take the name.
         let open_until = if key.is_some() { 0 } else { self.store.now() + KEYLESS_WINDOW_SECONDS };
         // Unblocks the key if its machine was removed. Unlike an invitation, `accept` also ends a revocation.
         let was_barred = match &key {
@@ -225,7 +220,6 @@ impl Admissions {
             };
 
             let labels = labels.clone().unwrap_or(old.binding.labels);
-            // `is_reprovisioned` would say that the name's server was sent a reprovision request.
             let binding = NameBinding { key: key.clone(), labels, open_until, is_reprovisioned: false };
             // Without `ephemeral`, the machine keeps the name even if it stops responding.
             let entry = NameEntry { binding, vacancy, ephemeral: None, ..old };

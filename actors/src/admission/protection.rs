@@ -28,7 +28,7 @@ pub(crate) struct ConfirmedServer {
     /// The host key and the labels in its snapshot. `None` if there is no snapshot that we can decrypt.
     pub machine: Option<VerifiedMachine>,
     /// False for a server that somebody else has configured. That only extends an existing reservation.
-    pub is_ours: bool,
+    pub is_configured_by_us: bool,
     /// The server has been sent a reprovision request since, and is not back in service.
     pub is_in_renewal: bool,
 }
@@ -45,8 +45,13 @@ impl NameEntry {
         self.protection.as_ref().filter(|protection| !self.is_assigned(now) && !protection.has_expired(now))
     }
 
-    /// The entry that protects this server. `follows_snapshots`: a newer snapshot replaces the bound host key.
-    fn protecting(mut self, server: &ConfirmedServer, follows_snapshots: bool, now: i64) -> Option<Self> {
+    /// The entry that protects this server. With `follows_snapshots`, a newer snapshot replaces the bound host key.
+    fn with_protection_of(
+        mut self,
+        server: &ConfirmedServer,
+        follows_snapshots: bool,
+        now: i64,
+    ) -> Option<Self> {
         // The record may still be that of a machine that has lost the name.
         let is_former = self.vacancy.is_some()
             || self.successor.as_ref().is_some_and(|successor| server.configured < successor.since)
@@ -59,10 +64,13 @@ impl NameEntry {
             Some(_) if server.is_in_renewal => return None,
             Some(old) => {
                 let expires = old.expires.zip(server.expires).map(|(old, new)| old.max(new));
-                Protection { expires: if server.is_ours { expires } else { expires.or(old.expires) }, ..old }
+                Protection {
+                    expires: if server.is_configured_by_us { expires } else { expires.or(old.expires) },
+                    ..old
+                }
             }
             // A renewal may be under way when the protection begins.
-            None if server.is_ours => Protection {
+            None if server.is_configured_by_us => Protection {
                 configured: 0,
                 expires: server.expires,
                 request: server.is_in_renewal.then_some(ReprovisionNote { at: now, is_accepted: false }),
@@ -118,7 +126,7 @@ impl Admissions {
     }
 
     /// Whether the name is reserved, and no reprovision request is noted for it.
-    pub(crate) fn is_closed(&self, name: &Identity) -> bool {
+    pub(crate) fn is_reserved_without_request(&self, name: &Identity) -> bool {
         self.entry(name).reservation(self.store.now()).is_some_and(|protection| protection.request.is_none())
     }
 
@@ -130,7 +138,7 @@ impl Admissions {
     }
 
     /// Whether the name is bound, and protected for credentials with this expiry, so that its record has nothing new.
-    pub(crate) fn is_up_to_date(&self, name: &Identity, expires: i64) -> bool {
+    pub(crate) fn is_bound_with_expiry(&self, name: &Identity, expires: i64) -> bool {
         let entry = self.entry(name);
         entry.binding.key.is_some() && entry.protection.is_some_and(|known| known.expires == Some(expires))
     }
@@ -141,7 +149,7 @@ impl Admissions {
         let has_room = self.store.len() < MAX_ENTRIES;
         let protect = |value: Option<&AdmissionValue>| {
             let old = NameEntry::of(value);
-            let new = old.clone().protecting(server, self.settings.is_implicit, now);
+            let new = old.clone().with_protection_of(server, self.settings.is_implicit, now);
             Ok(new.filter(|new| *new != old && (has_room || value.is_some())).map(AdmissionValue::Name))
         };
 

@@ -1,8 +1,7 @@
 //! Decommissions machines (`quartermaster remove`), and makes admission refuse them afterwards.
 //!
-//! The host key of a removed machine is blocked (`is_barred`). The machine is only admitted again with an
-//! invitation that is newer than the removal, or if an operator accepts it. If the machine was also revoked, no
-//! invitation admits it.
+//! The host key of a removed machine is blocked. The machine is only admitted again with an invitation that is newer
+//! than the removal, or if an operator accepts it. If the machine was also revoked, no invitation admits it.
 //!
 //! A removal is stored twice. The copy under the host key is authoritative, and follows the machine to other names.
 //! That copy is written first, so that after a failure between the writes the server is still listed and can be
@@ -11,11 +10,6 @@
 //!
 //! A machine has two names if its configuration renames it: the one that it claims in provisioning mode, and the one
 //! under which it runs. Each is the `alias` of the other.
-//!
-//! The store has an entry for each name (`NameEntry`), and one for each host key that was removed. In a name's entry,
-//! `binding.key` is the owner's host key, `vacancy` describes a former owner until the next machine is admitted, and
-//! `successor` then tells the new owner from former ones that may still run. An `Applicant` is a machine that asks for
-//! a name, with the host key that it has attested, if any.
 //!
 //! An entry that can't be read is overwritten (`refresh_or_replace`), because a removal must not wait for an upgrade of
 //! this instance.
@@ -187,12 +181,10 @@ impl Admissions {
         entry: &NameEntry,
         invitation: Option<&InvitationEntry>,
     ) -> Result<(), Refusal> {
-        // `removal` is that of the last owner. `earlier_removal` is one after which another machine was admitted.
         let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
 
-        // The removal is no obstacle if the name is bound again or open after `accept --without-key`
-        // (`is_assigned`), if its current server is being reprovisioned, or if the machine has an invitation that
-        // was created after the removal.
+        // The removal is no obstacle if the name is bound again or open after `accept --without-key`, if its current
+        // server is being reprovisioned, or if the machine has an invitation that was created after the removal.
         let is_permitted = entry.is_assigned(self.store.now())
             || self.is_reprovisioning(applicant, entry)
             || removal.precedes(invitation);
@@ -236,7 +228,6 @@ impl Admissions {
         // replacement must not free the name either.
         let mut bound = self.entry(name);
         let owner = order.key.clone().or_else(|| self.last_key(name));
-        // `unknown` is a key that no machine has.
         bound.binding.key = Some(owner.unwrap_or_else(MachineKey::unknown));
         self.store.refresh_or_replace(&name_key(name), AdmissionValue::Name(bound)).await?;
 
@@ -253,7 +244,7 @@ impl Admissions {
         };
 
         // Block the key first. If the second write fails, the server is still listed, and can be removed again.
-        let has_barred = self.bar_key(&removal).await?;
+        let has_barred = self.block_key(&removal).await?;
 
         let vacate = |value: Option<&AdmissionValue>| {
             let entry = removal.apply_to(NameEntry::of(value));
@@ -265,7 +256,7 @@ impl Admissions {
     }
 
     /// Stores the removal under the machine's host key, if that is known. Returns whether the entry has changed.
-    async fn bar_key(&self, removal: &Removal) -> Result<bool, BucketError> {
+    async fn block_key(&self, removal: &Removal) -> Result<bool, BucketError> {
         let Some(key) = &removal.key else { return Ok(false) };
 
         // `revoked` is only written if the bucket's entry is unreadable. That entry may be a revocation, which a plain

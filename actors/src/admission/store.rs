@@ -148,8 +148,8 @@ struct StoreState {
     entries: HashMap<String, AdmissionEntry>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
-    /// The keys of the names whose owner or labels have changed since the last `take_rebound`. The preflight check
-    /// results of these servers are stale.
+    /// The keys of the names whose owner or labels have changed since the last `take_rebound_names`. The preflight
+    /// check results of these servers are stale.
     rebound: BTreeSet<String>,
 }
 
@@ -236,7 +236,6 @@ impl AdmissionStore {
         let Ok(json) = as_json(&entry) else { return };
         self.journal.put(key.to_owned(), &json);
 
-        // A binding's `key` is the owner's host key. An entry that is not about a name gives an empty binding.
         let new = NameEntry::of(Some(&entry.value)).binding;
         let replaced = state.entries.insert(key.to_owned(), entry);
         let old = NameEntry::of(replaced.as_ref().map(|replaced| &replaced.value)).binding;
@@ -245,7 +244,7 @@ impl AdmissionStore {
         }
     }
 
-    pub(crate) fn take_rebound(&self) -> BTreeSet<String> {
+    pub(crate) fn take_rebound_names(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.lock().rebound)
     }
 
@@ -253,7 +252,7 @@ impl AdmissionStore {
     /// authentic. Fails if it is authentic but can't be read, such as a value in a newer format.
     fn merge(&self, bucket: &AdmissionBucket, key: &str, value: &[u8]) -> Result<i64, BucketError> {
         let Some(entry) = bucket.verify(key, value) else { return Ok(NO_VERSION) };
-        let entry = entry.map_err(|error| bucket.mirrored().failed(&format_args!("key {key}: {error}")))?;
+        let entry = entry.map_err(|error| bucket.mirrored().to_error(&format_args!("key {key}: {error}")))?;
 
         let version = entry.version;
         self.store_if_newer(&mut self.lock(), key, entry);
@@ -264,7 +263,6 @@ impl AdmissionStore {
     pub(super) async fn refresh(&self, key: &str) -> Result<(), BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
 
-        // `mirrored` gives access to the NATS bucket. The first value is the key's sequence number.
         let (_, value) = bucket.mirrored().read(key).await?;
         self.merge(bucket, key, &value)?;
         Ok(())
@@ -291,9 +289,9 @@ impl AdmissionStore {
 
             let version = self.now_ms().max(version_of(stored).unwrap_or(NO_VERSION).saturating_add(1));
             let signed = bucket.sign(key, &AdmissionEntry { version, value: replacement.clone() });
-            signed.map(Some).map_err(|error| bucket.mirrored().failed(&error))
+            signed.map(Some).map_err(|error| bucket.mirrored().to_error(&error))
         };
-        // A compare-and-set, which calls `replace` again after a conflict. `None`: read the key first.
+        // A compare-and-set, which calls `replace` again after a conflict.
         bucket.mirrored().update(key, None, replace).await?;
 
         if is_unreadable {
@@ -341,7 +339,7 @@ impl AdmissionStore {
             };
 
             let signed = written.as_ref().map(|(entry, _)| bucket.sign(key, entry)).transpose();
-            signed.map_err(|error| E::from(bucket.mirrored().failed(&error)))
+            signed.map_err(|error| E::from(bucket.mirrored().to_error(&error)))
         };
         bucket.mirrored().update::<E>(key, None, change).await?;
 
@@ -399,7 +397,6 @@ impl AdmissionStore {
     /// the caller watches the bucket and delivers its changes through [`BucketCopy`].
     pub(super) async fn run(&self, is_watched: bool) {
         let bucket = self.bucket.as_ref().map(AdmissionBucket::mirrored);
-        // `>` is the NATS wildcard for the rest of a key.
         let keys = format!("{ALL}>");
 
         let review = async {
@@ -467,7 +464,6 @@ impl AdmissionStore {
 }
 
 impl BucketCopy for AdmissionStore {
-    /// Handles a value from a watch or a periodic read. The unused parameter is its sequence number.
     fn delivered(&self, key: &str, _: u64, value: &[u8]) {
         let Some(bucket) = &self.bucket else { return };
         if !key.starts_with(ALL) {
@@ -484,7 +480,7 @@ impl BucketCopy for AdmissionStore {
     }
 
     /// `keys` are all that the bucket has. Our other entries are missing there, and are written back.
-    fn compare(&self, keys: &HashSet<String>) {
+    fn queue_missing_keys(&self, keys: &HashSet<String>) {
         let StoreState { entries, unwritten, .. } = &mut *self.lock();
         unwritten.extend(entries.keys().filter(|key| !keys.contains(*key)).cloned());
         self.unwritten_changed.notify_one();

@@ -22,15 +22,14 @@ impl NameEntry {
         mark: Option<&MachineMark>,
         now: i64,
     ) -> Option<Box<Successor>> {
-        // The former machine is the one that left the name vacant, or else the current owner. `former` is `None` if
-        // that machine never attested a host key, and `applicant.key` is an error if the applicant attests none.
-        let former = self.vacancy.as_ref().map_or(&self.binding.key, |vacancy| &vacancy.key);
-        let is_another = match (former, &applicant.key) {
-            (Some(former), shown) => shown.as_ref() != Ok(former),
+        // The former owner is the machine that left the name vacant, or else the current owner.
+        let former_owner_key = self.vacancy.as_ref().map_or(&self.binding.key, |vacancy| &vacancy.key);
+        let is_another = match (former_owner_key, &applicant.key) {
+            (Some(former_owner_key), shown) => shown.as_ref() != Ok(former_owner_key),
             // There are no keys to compare, so the applicant counts as another machine if one has lost the name.
             (None, Ok(_)) => self.vacancy.is_some(),
-            // Likewise, unless the applicant was sent a reprovision request (`is_reprovisioned`). Only the former machine was
-            // running under the vacant name, so it must be the one that received the request.
+            // Likewise, unless the applicant was sent a reprovision request. Only the former machine was running under
+            // the vacant name, so it must be the one that received the request.
             (None, Err(_)) => self.vacancy.is_some() && !applicant.is_reprovisioned,
         };
 
@@ -63,9 +62,6 @@ impl Admissions {
     ///
     /// For example, an operator removes `web1`, and its replacement is admitted without a host key. The removed machine
     /// keeps running. After a reprovision request for `web1`, admission would accept whichever of the two returns.
-    ///
-    /// `earlier_removal` is the latest removal after which another machine was admitted. `is_assigned` means that the
-    /// name is bound to a key, or that an operator has opened it to the next machine.
     pub(crate) fn reprovision_may_admit_removed(&self, name: &Identity, both_answer: bool) -> bool {
         let now = self.store.now();
         let entry = self.entry(name);

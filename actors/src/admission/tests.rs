@@ -309,7 +309,7 @@ async fn stored_reservations_hold_against_a_forged_record() {
         configured: START,
         expires: Some(1),
         machine: None,
-        is_ours: true,
+        is_configured_by_us: true,
         is_in_renewal: false,
     };
     admissions.protect(&name("closed"), &forged).await.unwrap();
