@@ -51,7 +51,7 @@ pub(crate) trait BucketCopy {
 
     /// Called once all values were delivered, with their keys. The copy then schedules writes for what the bucket
     /// lacks.
-    fn compare(&self, keys: &HashSet<String>);
+    fn queue_missing_keys(&self, keys: &HashSet<String>);
 }
 
 /// A bucket, and the connection over which it is reached.
@@ -64,7 +64,7 @@ pub(crate) struct MirroredBucket<'a> {
 
 impl MirroredBucket<'_> {
     /// Adds the name of the bucket to an error.
-    pub(crate) fn failed(self, error: &dyn Display) -> BucketError {
+    pub(crate) fn to_error(self, error: &dyn Display) -> BucketError {
         BucketError(format!("bucket {}: {error}", self.spec.name))
     }
 
@@ -79,11 +79,11 @@ impl MirroredBucket<'_> {
 
         if matches!(read, Err(CasFault::NoBucket { .. })) {
             let opened = self.link.open_bucket(self.spec, self.request_timeout).await;
-            opened.map_err(|error| self.failed(&error))?;
+            opened.map_err(|error| self.to_error(&error))?;
             read = self.link.cas_read(&cas_key, self.request_timeout).await;
         }
 
-        let found = read.map_err(|error| self.failed(&error))?;
+        let found = read.map_err(|error| self.to_error(&error))?;
         Ok(found.unwrap_or_default())
     }
 
@@ -111,19 +111,19 @@ impl MirroredBucket<'_> {
                 Err(CasFault::Conflict { .. }) => {}
                 // The next attempt reads the key, which creates the bucket.
                 Err(CasFault::NoBucket { .. }) if is_unread => {}
-                written => return written.map_err(|error| self.failed(&error).into()),
+                written => return written.map_err(|error| self.to_error(&error).into()),
             }
         }
 
         Err(self
-            .failed(&format_args!("could not update key {key}, because another client keeps changing it"))
+            .to_error(&format_args!("could not update key {key}, because another client keeps changing it"))
             .into())
     }
 
     /// Removes the values of a key up to this sequence number. No watch reports that.
     pub(crate) async fn purge(self, key: &str, up_to: u64) -> Result<(), BucketError> {
         let purged = self.link.purge_key(&self.spec.name, key, up_to, self.request_timeout).await;
-        purged.map_err(|error| self.failed(&error))
+        purged.map_err(|error| self.to_error(&error))
     }
 
     /// Delivers the values of `keys` and all their changes to the copies, and lets them compare after each
@@ -167,7 +167,7 @@ impl MirroredBucket<'_> {
         };
 
         for copy in copies {
-            copy.compare(&keys);
+            copy.queue_missing_keys(&keys);
         }
     }
 

@@ -2,10 +2,6 @@
 //! [`Assignments`] with discovered hosts and with the values in the claims bucket, which has a key for each running
 //! instance (a *member*) and for each claimed host. There is no I/O here, and time is an argument.
 //!
-//! Each value is a `ClaimRecord`, with the instance that wrote it (`by`), that instance's process (`life`) and a state.
-//! A host is `Working` during an attempt, `Committed` once it may be configured, `Resting` before a retry, `Done` when
-//! it is provisioned, and `Free` when nobody claims it. The key of a running instance says `Member`.
-//!
 //! Rendezvous hashing assigns each host to one member, which takes it at once. The other members remember the host,
 //! and take it if the first hasn't started within `HEAD_START` and they have free capacity. They take only a
 //! limited number per second, so that an instance that is slow for a moment doesn't lose all its work. Assignment
@@ -22,7 +18,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::identity::Identity;
 use tokio::time::Instant;
 
-use super::lease::{ClaimRecord, RecordState};
+use super::lease::{ClaimRecord, ClaimState};
 
 /// How long another instance has to start with its own hosts before an instance with free capacity takes
 /// them.
@@ -75,7 +71,7 @@ pub(super) struct Assignments {
     /// The identity of this instance.
     identity: String,
     /// Identifies this process, and so tells its claims from those before a restart.
-    life: String,
+    process_id: String,
     /// How long a value stays in the bucket.
     ttl: Duration,
     max_remembered: usize,
@@ -91,19 +87,17 @@ pub(super) struct Assignments {
 }
 
 impl Assignments {
-    /// Creates the assignments of one instance, whose process `life` identifies.
-    ///
     /// The instance remembers at most `max_remembered` hosts of other instances, each for two discovery intervals after
     /// it was last discovered.
     pub(super) fn new(
         identity: &str,
-        life: &str,
+        process_id: &str,
         max_remembered: usize,
         discovery_interval: Duration,
     ) -> Self {
         Self {
             identity: identity.to_owned(),
-            life: life.to_owned(),
+            process_id: process_id.to_owned(),
             ttl: Duration::from_mins(1),
             max_remembered,
             discovery_interval,
@@ -114,7 +108,6 @@ impl Assignments {
         }
     }
 
-    /// Sets the TTL of the bucket.
     pub(crate) const fn set_ttl(&mut self, ttl: Duration) {
         self.ttl = ttl;
     }
@@ -143,7 +136,7 @@ impl Assignments {
     /// Handles a host discovered in provisioning mode.
     pub(super) fn assign(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
         match self.foreign_claim(host, now) {
-            Some((RecordState::Done, heard)) if now < heard + RESTART_GRACE => ClaimAssignment::Done,
+            Some((ClaimState::Done, heard)) if now < heard + RESTART_GRACE => ClaimAssignment::Done,
             None if self.is_assigned_here(host, now) => {
                 self.forget_remembered(host);
                 ClaimAssignment::Ours
@@ -163,14 +156,13 @@ impl Assignments {
         }
 
         self.remembered.insert(host.clone(), Remembered { first_seen: now, last_seen: now });
-        self.order.insert((weight(&self.identity, host.as_str()), host.clone()));
+        self.order.insert((rendezvous_hash(&self.identity, host.as_str()), host.clone()));
         ClaimAssignment::Theirs
     }
 
-    /// Forgets a host of another instance.
     pub(crate) fn forget_remembered(&mut self, host: &Identity) {
         if self.remembered.remove(host).is_some() {
-            self.order.remove(&(weight(&self.identity, host.as_str()), host.clone()));
+            self.order.remove(&(rendezvous_hash(&self.identity, host.as_str()), host.clone()));
         }
     }
 
@@ -191,7 +183,7 @@ impl Assignments {
 
         self.hosts.insert(host.clone(), KnownHost { record: record.clone(), seq, heard: now });
 
-        let done = self.foreign_claim(host, now).is_some_and(|(state, _)| state == RecordState::Done);
+        let done = self.foreign_claim(host, now).is_some_and(|(state, _)| state == ClaimState::Done);
         if done {
             self.forget_remembered(host);
         }
@@ -201,7 +193,7 @@ impl Assignments {
     /// Handles a new value of another instance's key. `Unknown` is a state that a newer version has written;
     /// its instance counts as running.
     pub(crate) fn update_member(&mut self, name: &str, record: &ClaimRecord, now: Instant) {
-        if matches!(record.state, RecordState::Member | RecordState::Unknown) {
+        if matches!(record.state, ClaimState::Member | ClaimState::Unknown) {
             self.members.insert(name.to_owned(), now);
         } else {
             self.members.remove(name);
@@ -210,12 +202,12 @@ impl Assignments {
 
     /// Whether this instance may try to claim the host.
     ///
-    /// `resumed` means that it continues an attempt from before its restart. The instance may then take its own
-    /// claim back even if the state is `Committed`, which says that the host may be configured already.
+    /// `resumed` means that it continues an attempt from before its restart. The instance may then take its own claim
+    /// back even if the host may be configured already.
     pub(crate) fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
         let known = self.hosts.get(host);
         let was_committed_here = known.is_some_and(|KnownHost { record, .. }| {
-            record.by == self.identity && record.state == RecordState::Committed
+            record.by == self.identity && record.state == ClaimState::Committed
         });
         let resumes_own_claim = resumed && was_committed_here;
         if self.foreign_claim(host, now).is_some() && !resumes_own_claim {
@@ -262,7 +254,7 @@ impl Assignments {
         for (host, _) in
             self.remembered.extract_if(|_, entry| now >= entry.last_seen + 2 * self.discovery_interval)
         {
-            self.order.remove(&(weight(&self.identity, host.as_str()), host));
+            self.order.remove(&(rendezvous_hash(&self.identity, host.as_str()), host));
         }
 
         self.hosts.retain(|_, known| now < known.heard + self.ttl);
@@ -276,16 +268,16 @@ impl Assignments {
     ///
     /// A state that this instance set before a restart counts as foreign only if the host was finished or may have
     /// been configured: then the host gets the TTL of the claim to come up.
-    fn foreign_claim(&self, host: &Identity, now: Instant) -> Option<(RecordState, Instant)> {
+    fn foreign_claim(&self, host: &Identity, now: Instant) -> Option<(ClaimState, Instant)> {
         let KnownHost { record, heard, .. } = self.hosts.get(host)?;
         let is_foreign = match record.state {
-            RecordState::Free | RecordState::Member => false,
+            ClaimState::Free | ClaimState::Member => false,
             // `Unknown` is a state of a newer version, whose instance may be working on the host.
-            RecordState::Done | RecordState::Committed | RecordState::Unknown => {
-                record.by != self.identity || record.life != self.life
+            ClaimState::Done | ClaimState::Committed | ClaimState::Unknown => {
+                record.by != self.identity || record.process_id != self.process_id
             }
             // `Resting`: an attempt has failed, and the same instance will retry.
-            RecordState::Working | RecordState::Resting => record.by != self.identity,
+            ClaimState::Working | ClaimState::Resting => record.by != self.identity,
         };
 
         if is_foreign && now < *heard + self.ttl { Some((record.state, *heard)) } else { None }
@@ -294,17 +286,17 @@ impl Assignments {
     /// Whether the host is assigned to this instance.
     fn is_assigned_here(&self, host: &Identity, now: Instant) -> bool {
         // If two weights are equal, the names decide.
-        let own_rank = (weight(&self.identity, host.as_str()), self.identity.as_str());
+        let own_rank = (rendezvous_hash(&self.identity, host.as_str()), self.identity.as_str());
 
         let mut others = self.live_members(now).filter(|name| *name != self.identity);
-        others.all(|name| (weight(name, host.as_str()), name) < own_rank)
+        others.all(|name| (rendezvous_hash(name, host.as_str()), name) < own_rank)
     }
 }
 
 /// The rendezvous hash of an instance and a host: the instance with the highest value gets the host. All
 /// instances must compute the same value. FNV-1a with a final mix, so that similar names give very different
 /// values.
-fn weight(member: &str, host: &str) -> u64 {
+fn rendezvous_hash(member: &str, host: &str) -> u64 {
     const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const FNV_PRIME: u64 = 0x0100_0000_01b3;
 

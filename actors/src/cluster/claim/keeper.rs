@@ -5,10 +5,6 @@
 //! The bucket's values expire, so each claim has to be renewed, and so has the *member key* that tells the other
 //! instances that this one takes part. Provisioning attempts only claim hosts once `shared.ttl` is set, which is
 //! delayed so that the watch can read the existing keys first.
-//!
-//! A key's value (`ClaimRecord`) has the instance that wrote it (`by`) and a state. A server's key is `Working` during
-//! an attempt, `Committed` if the server may be configured already, `Resting` if the same instance will retry soon,
-//! and finally `Done` or `Free`. A member key is `Member`, or `Free` while its instance takes no servers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -25,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
 
 use super::lease::{
-    ClaimRecord, ClaimWritten, Lease, Overwrite, RecordState, Subject, member_key, subject_of,
+    ClaimRecord, ClaimState, ClaimWritten, KeySubject, Lease, Overwrite, member_key, subject_of,
 };
 use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
 use crate::broker::{BucketFault, BucketFound, watch_values};
@@ -157,7 +153,7 @@ impl ClaimWorker {
             };
 
             let Some(record) = ClaimRecord::parse(&entry.value) else { continue };
-            if record.state == RecordState::Unknown && !has_warned {
+            if record.state == ClaimState::Unknown && !has_warned {
                 has_warned = true;
                 tracing::warn!(
                     component = "claim",
@@ -168,25 +164,23 @@ impl ClaimWorker {
             }
 
             match subject_of(&entry.key) {
-                Some(Subject::Host(host)) => self.host_changed(host, &record, entry.revision),
-                Some(Subject::Member(name)) if name != *identity => self.member_changed(name, &record),
-                Some(Subject::Member(_)) | None => {}
+                Some(KeySubject::Host(host)) => self.host_changed(host, &record, entry.revision),
+                Some(KeySubject::Member(name)) if name != *identity => self.member_changed(name, &record),
+                Some(KeySubject::Member(_)) | None => {}
             }
         }
     }
 
-    /// Handles a new value of a host's key, and tells the fleet if another instance has dealt with the host.
+    /// Handles a new value of a host's key, and tells the scheduler if another instance has dealt with the host.
     fn host_changed(&self, host: Identity, record: &ClaimRecord, revision: u64) {
         let ClaimSettings { identity, scheduler, .. } = &self.shared.settings;
         let now = Instant::now();
-        // True if another instance has finished the host, so that this one should drop it.
         let is_done_elsewhere = self.shared.assignments().update(&host, record, revision, now);
 
-        // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
+        // Ignore a full mailbox: the scheduler finds out when it tries to claim the host.
         if is_done_elsewhere {
             let _ = scheduler.noticed(SeenHost::Elsewhere(host));
-        } else if matches!(record.state, RecordState::Working | RecordState::Resting)
-            && record.by != *identity
+        } else if matches!(record.state, ClaimState::Working | ClaimState::Resting) && record.by != *identity
         {
             // The other instance lists the host now, so it must not be counted here too.
             let _ = scheduler.noticed(SeenHost::RetriedElsewhere(host));
@@ -198,9 +192,9 @@ impl ClaimWorker {
         let now = Instant::now();
         self.shared.assignments().update_member(&name, record, now);
 
-        // `attendance` counts the other instance as missing if it isn't heard again before its key expires.
+        // The other instance counts as missing if it isn't heard again before its key expires.
         let ttl = self.shared.ttl.borrow().unwrap_or(self.shared.settings.bucket.ttl);
-        self.shared.attendance.expect_by(&name, now + ttl);
+        self.shared.peer_deadlines.expect_by(&name, now + ttl);
         self.heard.borrow_mut().insert(name, now);
     }
 
@@ -208,14 +202,14 @@ impl ClaimWorker {
     async fn announce(&self, ttl: Duration) {
         let ClaimSettings { identity, run_state, bucket, .. } = &self.shared.settings;
         let mut failures = 0_u64;
-        let mut announced: Option<(RecordState, Instant)> = None;
+        let mut announced: Option<(ClaimState, Instant)> = None;
         let mut rounds = rounds();
 
         loop {
             rounds.tick().await;
 
             let is_working = run_state.borrow().admits();
-            let state = if is_working { RecordState::Member } else { RecordState::Free };
+            let state = if is_working { ClaimState::Member } else { ClaimState::Free };
             let now = Instant::now();
             let is_up_to_date = announced.is_some_and(|(last, at)| last == state && now < at + ttl / 4);
             if is_up_to_date {
@@ -236,7 +230,7 @@ impl ClaimWorker {
                 ClaimWritten::Yes => announced = Some((state, now)),
                 // The key has a value that we may not replace. If that value names this instance, another process
                 // has our identity.
-                ClaimWritten::Other(record, _) => {
+                ClaimWritten::Refused(record, _) => {
                     if record.is_some_and(|record| record.by == *identity) {
                         self.duplicate.set(Some(Instant::now() + ttl));
                     }
@@ -255,7 +249,7 @@ impl ClaimWorker {
         }
     }
 
-    async fn write_member(&self, state: RecordState, overwrite: Overwrite) -> ClaimWritten {
+    async fn write_member(&self, state: ClaimState, overwrite: Overwrite) -> ClaimWritten {
         let key = member_key(&self.shared.settings.identity);
         let mut seq = self.member_seq.get();
 
@@ -279,12 +273,13 @@ impl ClaimWorker {
         let mut rounds = rounds();
         loop {
             rounds.tick().await;
-            futures::stream::iter(self.shared.due(ttl)).for_each_concurrent(MAX_RENEWALS, renew).await;
+            futures::stream::iter(self.shared.leases_to_renew(ttl))
+                .for_each_concurrent(MAX_RENEWALS, renew)
+                .await;
         }
     }
 
-    /// Passes *remembered* hosts to the scheduler if the instance they were assigned to doesn't take them. A host is
-    /// remembered if this instance has discovered it, but left it to another one.
+    /// Passes remembered hosts to the scheduler if the instance that they were assigned to doesn't take them.
     async fn take_over_hosts(&self) {
         loop {
             sleep(ROUND).await;
@@ -305,7 +300,7 @@ impl ClaimWorker {
     fn fill_free_capacity(&self) {
         let ClaimSettings { in_flight, help: max_foreign, scheduler, .. } = &self.shared.settings;
         let counts = scheduler.snapshot().counts;
-        // Attempts whose host doesn't answer (`silent`) don't count against the limit `in_flight`.
+        // Attempts whose host doesn't answer don't count against the limit `in_flight`.
         let busy = counts.waiting + counts.provisioning - counts.silent;
         let capacity = in_flight.saturating_sub(busy);
 
@@ -345,7 +340,6 @@ impl ClaimWorker {
     /// Updates the metrics and the snapshot that the handle returns.
     fn publish(&self) {
         let ClaimSettings { link, bucket, identity, recorder, .. } = &self.shared.settings;
-        // `kept` counts the remembered hosts of other instances, and `held` our claims with a running attempt.
         let kept = self.shared.assignments().remembered();
         let members = self.shared.assignments().members(Instant::now());
         let held = self.shared.leases().values().filter(|held| held.ended.is_none()).count();
@@ -405,22 +399,22 @@ impl Actor for ClaimKeeper {
 #[rtype(result = "()")]
 pub(super) struct ClaimEnded {
     pub lease: Arc<Lease>,
-    /// The number of the attempt, from [`Lease::next_round`].
-    pub round: u64,
+    /// The number of the attempt, from [`Lease::next_attempt_number`].
+    pub attempt_number: u64,
     /// The state to write to the bucket.
-    pub state: RecordState,
+    pub state: ClaimState,
 }
 
 impl Handler<ClaimEnded> for ClaimKeeper {
     type Result = ();
 
-    fn handle(&mut self, ClaimEnded { lease, round, state }: ClaimEnded, ctx: &mut Self::Context) {
+    fn handle(&mut self, ClaimEnded { lease, attempt_number, state }: ClaimEnded, ctx: &mut Self::Context) {
         // Nothing can be written before the bucket is open, for example just after a restart of this actor.
         let Some(ttl) = self.worker.ttl.get() else { return };
         self.ending.send_modify(|ending| *ending += 1);
 
         let shared = Arc::clone(&self.worker.shared);
-        let ended = async move { lease.end(&shared, state, round, ttl).await };
+        let ended = async move { lease.end(&shared, state, attempt_number, ttl).await };
         ctx.spawn(
             ended.into_actor(self).map(|(), keeper, _| keeper.ending.send_modify(|ending| *ending -= 1)),
         );
@@ -442,7 +436,7 @@ impl Handler<LeaveCluster> for ClaimKeeper {
         Box::pin(async move {
             // Fails only if the actor has ended, and this future with it.
             drop(ending.wait_for(|ending| *ending == 0).await);
-            worker.write_member(RecordState::Free, Overwrite::Own).await;
+            worker.write_member(ClaimState::Free, Overwrite::Own).await;
         })
     }
 }

@@ -51,7 +51,7 @@ pub(super) enum ClaimWritten {
     Yes,
     /// The key has a value that may not be overwritten. Contains the record, if there is one, and its
     /// revision.
-    Other(Option<ClaimRecord>, u64),
+    Refused(Option<ClaimRecord>, u64),
     /// The write failed, or its result is unknown. Contains the reason.
     Failed(String),
 }
@@ -62,7 +62,7 @@ impl Overwrite {
         let Some(old) = old else { return self != Self::Own };
 
         let is_same_instance = old.by == new.by;
-        let is_same_process = is_same_instance && old.life == new.life;
+        let is_same_process = is_same_instance && old.process_id == new.process_id;
         if is_same_process {
             return true;
         }
@@ -71,10 +71,10 @@ impl Overwrite {
         }
 
         match old.state {
-            RecordState::Free => true,
-            RecordState::Working | RecordState::Resting | RecordState::Member => is_same_instance,
-            RecordState::Committed => is_same_instance && self == Self::Resumed,
-            RecordState::Done | RecordState::Unknown => false,
+            ClaimState::Free => true,
+            ClaimState::Working | ClaimState::Resting | ClaimState::Member => is_same_instance,
+            ClaimState::Committed => is_same_instance && self == Self::Resumed,
+            ClaimState::Done | ClaimState::Unknown => false,
         }
     }
 }
@@ -85,14 +85,14 @@ impl ClaimShared {
     pub(super) async fn write(
         &self,
         key: String,
-        state: RecordState,
+        state: ClaimState,
         overwrite: Overwrite,
         seq: &mut u64,
     ) -> ClaimWritten {
         let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
         // No prefix, because the bucket is in our own NATS account.
         let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };
-        let record = ClaimRecord { by: identity.clone(), life: self.life.clone(), state };
+        let record = ClaimRecord { by: identity.clone(), process_id: self.process_id.clone(), state };
 
         for _ in 0..MAX_WRITE_ATTEMPTS {
             match link.cas_write(&key, &record.to_bytes(), *seq, *limit).await {
@@ -111,7 +111,7 @@ impl ClaimShared {
                 Err(fault) => return ClaimWritten::Failed(fault.to_string()),
             };
             if !overwrite.permits(old.as_ref(), &record) {
-                return ClaimWritten::Other(old, revision);
+                return ClaimWritten::Refused(old, revision);
             }
             *seq = revision;
         }
@@ -128,7 +128,7 @@ pub(super) struct Lease {
     /// Revision of the last write; 0 before the first.
     seq: Mutex<u64>,
     /// Counts the attempts of the host, so that the end of one can't release the claim of the next.
-    round: AtomicU64,
+    attempt_number: AtomicU64,
     /// Until when the claim is certain to be in the bucket.
     until: LeadingUntil,
     /// Set when a renewal finds that the key is no longer ours.
@@ -145,7 +145,7 @@ impl Lease {
         Self {
             host: host.clone(),
             seq: Mutex::new(0),
-            round: AtomicU64::new(0),
+            attempt_number: AtomicU64::new(0),
             until: LeadingUntil::new(),
             lost: AtomicBool::new(false),
             is_loss_noted: AtomicBool::new(true),
@@ -162,7 +162,6 @@ impl Lease {
         commitment: Commitment,
         ttl: Duration,
     ) -> ClaimWritten {
-        // `resumed`: the attempt knows how far an earlier process got with this host.
         let overwrite = if resumed { Overwrite::Resumed } else { Overwrite::Unfinished };
         let mut seq = self.seq.lock().await;
         // The revision of our own last write may be newer than what the watch has delivered.
@@ -171,7 +170,7 @@ impl Lease {
         *self.commitment.lock() = commitment;
 
         let sent = Instant::now();
-        let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
+        let written = shared.write(host_key(&self.host), ClaimState::Working, overwrite, &mut seq).await;
         if written == ClaimWritten::Yes {
             self.is_loss_noted.store(false, Ordering::SeqCst);
             self.extend_validity(sent, ttl);
@@ -183,13 +182,13 @@ impl Lease {
     pub(super) async fn renew(&self, shared: &ClaimShared, ttl: Duration) -> bool {
         loop {
             let sent = Instant::now();
-            let state = if self.is_committed() { RecordState::Committed } else { RecordState::Working };
+            let state = if self.is_committed() { ClaimState::Committed } else { ClaimState::Working };
             let written =
                 shared.write(host_key(&self.host), state, Overwrite::Own, &mut *self.seq.lock().await).await;
 
             match written {
                 ClaimWritten::Yes => self.extend_validity(sent, ttl),
-                ClaimWritten::Other(..) => self.lost.store(true, Ordering::SeqCst),
+                ClaimWritten::Refused(..) => self.lost.store(true, Ordering::SeqCst),
                 // Retry while the claim is valid: the JetStream cluster may be electing a new leader.
                 ClaimWritten::Failed(_) if self.holds() => {
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -207,15 +206,20 @@ impl Lease {
     }
 
     /// Starts the next attempt of the host and returns its number.
-    pub(super) fn next_round(&self) -> u64 {
-        self.round.fetch_add(1, Ordering::SeqCst) + 1
+    pub(super) fn next_attempt_number(&self) -> u64 {
+        self.attempt_number.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Writes the final `state` of the attempt with the number `round` (see `next_round`), unless the host's next
-    /// attempt has started.
-    pub(super) async fn end(&self, shared: &ClaimShared, state: RecordState, round: u64, ttl: Duration) {
+    /// Writes the final `state` of the attempt with this number, unless the host's next attempt has started.
+    pub(super) async fn end(
+        &self,
+        shared: &ClaimShared,
+        state: ClaimState,
+        attempt_number: u64,
+        ttl: Duration,
+    ) {
         let mut seq = self.seq.lock().await;
-        if self.round.load(Ordering::SeqCst) != round {
+        if self.attempt_number.load(Ordering::SeqCst) != attempt_number {
             return;
         }
 
@@ -266,7 +270,7 @@ const MEMBER: &str = "member.";
 /// The state of a host or an instance, as stored in its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum RecordState {
+pub(super) enum ClaimState {
     /// The host is being provisioned. Renewed until the attempt ends.
     Working,
     /// Like `Working`, but the host may already be configured.
@@ -291,14 +295,14 @@ pub(super) struct ClaimRecord {
     pub by: String,
     /// Identifies the process of the instance, so that a restarted instance recognizes its claims from
     /// before.
-    pub life: String,
-    /// The state of the host or instance.
-    pub state: RecordState,
+    #[serde(rename = "life")]
+    pub process_id: String,
+    pub state: ClaimState,
 }
 
 /// What a key of the bucket is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(super) enum KeySubject {
     Host(Identity),
     /// The identity of an instance.
     Member(String),
@@ -316,7 +320,7 @@ impl ClaimRecord {
             return None;
         }
 
-        let unknown = Self { by: String::new(), life: String::new(), state: RecordState::Unknown };
+        let unknown = Self { by: String::new(), process_id: String::new(), state: ClaimState::Unknown };
         Some(stored::decode(bytes).unwrap_or(unknown))
     }
 }
@@ -330,13 +334,13 @@ pub(crate) fn member_key(identity: &str) -> String {
 }
 
 /// Parses a key. Returns `None` for keys that are not ours.
-pub(crate) fn subject_of(key: &str) -> Option<Subject> {
+pub(crate) fn subject_of(key: &str) -> Option<KeySubject> {
     if let Some(host) = key.strip_prefix(HOST) {
-        return Identity::parse(host).ok().map(Subject::Host);
+        return Identity::parse(host).ok().map(KeySubject::Host);
     }
 
     let member = key.strip_prefix(MEMBER)?;
-    Some(Subject::Member(member.to_owned()))
+    Some(KeySubject::Member(member.to_owned()))
 }
 
 #[cfg(test)]
@@ -348,26 +352,27 @@ mod tests {
         for name in ["web1.example.net", "Web_1-x"] {
             let host = Identity::parse(name).unwrap();
             let key = host_key(&host);
-            assert_eq!(subject_of(&key), Some(Subject::Host(host)));
+            assert_eq!(subject_of(&key), Some(KeySubject::Host(host)));
         }
-        assert_eq!(subject_of(&member_key("p1")), Some(Subject::Member("p1".to_owned())));
+        assert_eq!(subject_of(&member_key("p1")), Some(KeySubject::Member("p1".to_owned())));
         assert_eq!((subject_of("other.x"), subject_of("host.a=b")), (None, None));
     }
 
     #[test]
     fn a_value_is_readable_json() {
-        let record = ClaimRecord { by: "p1".to_owned(), life: "ab".to_owned(), state: RecordState::Working };
+        let record =
+            ClaimRecord { by: "p1".to_owned(), process_id: "ab".to_owned(), state: ClaimState::Working };
         assert_eq!(record.to_bytes(), br#"{"by":"p1","life":"ab","state":"working","format":2}"#);
         assert_eq!(
             ClaimRecord::parse(br#"{"by":"p1","life":"ab","state":"working"}"#).as_ref(),
             Some(&record)
         );
         let newer = ClaimRecord::parse(br#"{"by":"p1","life":"ab","state":"free","format":3}"#);
-        assert_eq!(newer.unwrap().state, RecordState::Unknown);
+        assert_eq!(newer.unwrap().state, ClaimState::Unknown);
         assert_eq!(ClaimRecord::parse(&record.to_bytes()), Some(record));
         assert_eq!(ClaimRecord::parse(b""), None);
         for newer in [r#"{"by":"p1","life":"ab","state":"handing_over"}"#, r#"{"v":2}"#, "intruder"] {
-            assert_eq!(ClaimRecord::parse(newer.as_bytes()).unwrap().state, RecordState::Unknown, "{newer}");
+            assert_eq!(ClaimRecord::parse(newer.as_bytes()).unwrap().state, ClaimState::Unknown, "{newer}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //! of them. An instance *claims* a host with a compare-and-set on the host's key in a JetStream bucket whose values
 //! expire.
 //!
-//! [`ClaimHandle`] sits between discovery and the fleet (the actor that starts provisioning attempts), and passes
-//! on the hosts that `assignments.rs` gives to this instance. Each attempt then takes its claim through the handle.
+//! [`ClaimHandle`] sits between discovery and the scheduler, and passes on the hosts that `assignments.rs` gives to
+//! this instance. Each attempt then takes its claim through the handle.
 //!
 //! A `Claim` is the guard that one attempt holds. A `Lease` (`lease.rs`) writes the host's key, and outlives the
 //! attempt, so that the host's next attempt knows the key's revision. The actor in `keeper.rs` renews the leases of
@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use self::assignments::{Assignments, ClaimAssignment, Claimable};
 use self::keeper::{ClaimEnded, LeaveCluster};
-use self::lease::{ClaimWritten, Lease, RecordState};
+use self::lease::{ClaimState, ClaimWritten, Lease};
 use crate::broker::{BucketSpec, LinkHandle};
 use crate::control::RunStateReceiver;
 use crate::discovery::{SeenHost, SeenPort};
@@ -59,7 +59,7 @@ pub struct ClaimSettings {
     pub run_state: RunStateReceiver,
     /// Receives the hosts that this instance should provision.
     pub scheduler: SchedulerHandle,
-    /// How many hosts the fleet provisions at once.
+    /// How many hosts the scheduler provisions at once.
     pub in_flight: usize,
     /// How many hosts per second to take from instances that haven't started with them.
     pub help: usize,
@@ -69,7 +69,6 @@ pub struct ClaimSettings {
     pub interval: Duration,
     /// Timeout of one request to the broker.
     pub limit: Duration,
-    /// Receives events for the metrics.
     pub recorder: Recorder,
 }
 
@@ -83,7 +82,7 @@ pub struct ClaimHandle {
 struct Claim {
     lease: Arc<Lease>,
     /// Distinguishes this provisioning attempt from later ones of the same host, which share the lease.
-    round: u64,
+    attempt_number: u64,
     shared: Arc<ClaimShared>,
     ended: AtomicBool,
 }
@@ -91,16 +90,16 @@ struct Claim {
 impl ClaimHandle {
     /// Creates a handle. Its owner has to supervise [`ClaimHandle::child`].
     pub fn new(settings: ClaimSettings) -> Self {
-        let life = hex::encode(rand::random::<[u8; 8]>());
-        let assignments = Assignments::new(&settings.identity, &life, settings.most, settings.interval);
+        let process_id = hex::encode(rand::random::<[u8; 8]>());
+        let assignments = Assignments::new(&settings.identity, &process_id, settings.most, settings.interval);
         let shared = ClaimShared {
             settings,
-            life,
+            process_id,
             slot: Slot::new("claim", MAX_ASKS),
             ttl: watch::Sender::new(None),
             published: watch::Sender::default(),
             assignments: Mutex::new(assignments),
-            attendance: PeerDeadlines::default(),
+            peer_deadlines: PeerDeadlines::default(),
             leases: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -121,7 +120,7 @@ impl ClaimHandle {
 
     /// The instances that have taken part within the last day, and no longer do.
     pub fn missing(&self) -> Vec<String> {
-        self.shared.attendance.missing(Instant::now())
+        self.shared.peer_deadlines.missing(Instant::now())
     }
 
     /// Announces in the bucket that this instance is leaving, so that the others take its hosts at once.
@@ -140,7 +139,6 @@ impl ClaimHandle {
             let ready = *bucket_ttl.wait_for(Option::is_some).await.ok()?;
             let ttl = ready?;
 
-            // `after` is the last known revision of the host's key, which the compare-and-set expects.
             let claimable = self.shared.assignments().claimable(&host, resumed, Instant::now());
             let Claimable::After(after) = claimable else {
                 self.note_contention(&host);
@@ -149,9 +147,9 @@ impl ClaimHandle {
 
             // The guard exists before the write, so that it also releases a claim whose write was
             // interrupted.
-            let lease = self.shared.begin(&host);
+            let lease = self.shared.begin_attempt(&host);
             let claim = Claim {
-                round: lease.next_round(),
+                attempt_number: lease.next_attempt_number(),
                 lease,
                 shared: Arc::clone(&self.shared),
                 ended: AtomicBool::new(false),
@@ -159,11 +157,10 @@ impl ClaimHandle {
 
             match claim.lease.claim(&self.shared, after, resumed, commitment.clone(), ttl).await {
                 ClaimWritten::Yes => return Some(claim),
-                // The key has a value that we may not overwrite. `record` is that value, and `seq` is its revision.
-                ClaimWritten::Other(record, seq) => {
+                ClaimWritten::Refused(record, seq) => {
                     // The key is not ours, so dropping the guard must not write to it.
                     claim.ended.store(true, Ordering::SeqCst);
-                    self.shared.end(&claim.lease);
+                    self.shared.end_attempt(&claim.lease);
 
                     if let Some(record) = record {
                         self.shared.assignments().update(&host, &record, seq, Instant::now());
@@ -187,8 +184,8 @@ impl ClaimHandle {
 }
 
 impl SeenPort for ClaimHandle {
-    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise
-    /// remembers it.
+    /// Handles a discovered host: passes it to the scheduler if it is assigned to this instance, otherwise remembers
+    /// it.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
         let now = Instant::now();
         let assignment = match &seen {
@@ -202,7 +199,7 @@ impl SeenPort for ClaimHandle {
                 self.shared.assignments().forget_remembered(host);
                 ClaimAssignment::Ours
             }
-            // All other messages are not about a newly discovered host, and always go to the fleet.
+            // All other messages are not about a newly discovered host, and always go to the scheduler.
             _ => ClaimAssignment::Ours,
         };
 
@@ -237,14 +234,14 @@ impl ClaimPort for ClaimHandle {
 
 impl Claim {
     /// Has the actor write the final state to the bucket. Only the first call counts.
-    fn finish(&self, state: RecordState) {
+    fn finish(&self, state: ClaimState) {
         let had_ended = self.ended.swap(true, Ordering::SeqCst);
         if had_ended {
             return;
         }
 
-        self.shared.end(&self.lease);
-        let ended = ClaimEnded { lease: Arc::clone(&self.lease), round: self.round, state };
+        self.shared.end_attempt(&self.lease);
+        let ended = ClaimEnded { lease: Arc::clone(&self.lease), attempt_number: self.attempt_number, state };
         // If this fails, the claim expires.
         if let Err(refused) = self.shared.slot.try_send(ended) {
             tracing::debug!(component = "claim", "{refused}");
@@ -286,9 +283,9 @@ impl ClaimedHost for Claim {
         }
 
         self.finish(match how {
-            ClaimEnd::Done => RecordState::Done,
-            ClaimEnd::Again => RecordState::Resting,
-            ClaimEnd::Untouched => RecordState::Free,
+            ClaimEnd::Done => ClaimState::Done,
+            ClaimEnd::Again => ClaimState::Resting,
+            ClaimEnd::Untouched => ClaimState::Free,
         });
     }
 }
@@ -297,7 +294,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         // A host that may be configured stays with this instance, which has to restart it. `Resting` keeps
         // other instances away until the key expires.
-        let state = if self.lease.is_committed() { RecordState::Resting } else { RecordState::Free };
+        let state = if self.lease.is_committed() { ClaimState::Resting } else { ClaimState::Free };
         self.finish(state);
     }
 }
@@ -326,7 +323,7 @@ struct HeldLease {
 struct ClaimShared {
     settings: ClaimSettings,
     /// Identifies this process in the values it writes.
-    life: String,
+    process_id: String,
     /// The address of the actor, which stays valid when the actor restarts.
     slot: Slot<ClaimKeeper>,
     /// The TTL of the bucket. `None` until the bucket is open and its content was read.
@@ -334,7 +331,7 @@ struct ClaimShared {
     published: watch::Sender<ClaimSnapshot>,
     assignments: Mutex<Assignments>,
     /// By when each other instance has to write its key again, or else counts as missing.
-    attendance: PeerDeadlines,
+    peer_deadlines: PeerDeadlines,
     leases: Mutex<HashMap<Identity, HeldLease>>,
 }
 
@@ -355,7 +352,7 @@ impl ClaimShared {
     }
 
     /// Returns the host's lease for a new attempt, and marks it as in use so that it is renewed.
-    fn begin(&self, host: &Identity) -> Arc<Lease> {
+    fn begin_attempt(&self, host: &Identity) -> Arc<Lease> {
         let mut leases = self.leases();
         let held = leases
             .entry(host.clone())
@@ -365,7 +362,7 @@ impl ClaimShared {
     }
 
     /// Records the end of a lease's attempt, after which the lease is not renewed.
-    fn end(&self, lease: &Arc<Lease>) {
+    fn end_attempt(&self, lease: &Arc<Lease>) {
         if let Some(held) = self.leases().get_mut(&lease.host)
             && Arc::ptr_eq(&held.lease, lease)
         {
@@ -375,7 +372,7 @@ impl ClaimShared {
 
     /// Returns the leases to renew. Forgets those whose attempt ended at least two TTLs ago. Until then their value
     /// may be in the bucket, and the host's next attempt needs the revision of that write.
-    fn due(&self, ttl: Duration) -> Vec<Arc<Lease>> {
+    fn leases_to_renew(&self, ttl: Duration) -> Vec<Arc<Lease>> {
         let mut leases = self.leases();
         leases.retain(|_, held| held.ended.is_none_or(|ended| ended.elapsed() < 2 * ttl));
 

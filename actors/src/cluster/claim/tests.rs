@@ -6,7 +6,7 @@ use quartermaster_proto::choria::identity::Identity;
 use tokio::time::Instant;
 
 use super::assignments::{Assignments, ClaimAssignment, Claimable};
-use super::lease::{ClaimRecord, RecordState};
+use super::lease::{ClaimRecord, ClaimState};
 
 const TTL: Duration = Duration::from_mins(1);
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -22,8 +22,8 @@ fn host(number: usize) -> Identity {
     Identity::parse(&format!("web{number}.example.net")).unwrap()
 }
 
-fn says(by: &str, state: RecordState) -> ClaimRecord {
-    ClaimRecord { by: by.to_owned(), life: format!("life of {by}"), state }
+fn says(by: &str, state: ClaimState) -> ClaimRecord {
+    ClaimRecord { by: by.to_owned(), process_id: format!("life of {by}"), state }
 }
 
 impl ClockedAssignments {
@@ -36,7 +36,7 @@ impl ClockedAssignments {
         assignments.set_ttl(TTL);
         let now = Instant::now();
         for member in members {
-            assignments.update_member(member, &says(member, RecordState::Member), now);
+            assignments.update_member(member, &says(member, ClaimState::Member), now);
         }
         Self { assignments, now, seq: 0 }
     }
@@ -49,7 +49,7 @@ impl ClockedAssignments {
         self.now += Duration::from_secs(seconds);
     }
 
-    fn update(&mut self, host: &Identity, by: &str, state: RecordState) -> bool {
+    fn update(&mut self, host: &Identity, by: &str, state: ClaimState) -> bool {
         self.seq += 1;
         self.assignments.update(host, &says(by, state), self.seq, self.now)
     }
@@ -106,10 +106,10 @@ fn hosts_of_others_are_taken_over_after_a_while_if_there_is_room() {
     assert_eq!(bench.taken(9), std::slice::from_ref(&theirs));
     assert_eq!(bench.taken(9), [], "once");
     bench.notice(&theirs);
-    bench.update(&theirs, "p2", RecordState::Working);
+    bench.update(&theirs, "p2", ClaimState::Working);
     bench.pass(30);
     assert_eq!(bench.taken(9), [], "p2 is at work on it");
-    bench.update(&theirs, "p2", RecordState::Free);
+    bench.update(&theirs, "p2", ClaimState::Free);
     assert_eq!(bench.taken(9), [theirs]);
 }
 
@@ -127,7 +127,7 @@ fn unreadable_claims_count_until_they_expire() {
 fn claims_expire_without_renewal() {
     let mut bench = ClockedAssignments::three();
     let theirs = bench.host_of(false);
-    bench.update(&theirs, "p2", RecordState::Working);
+    bench.update(&theirs, "p2", ClaimState::Working);
     assert_eq!(bench.assignments.claimable(&theirs, false, bench.now), Claimable::Taken);
     bench.pass(59);
     bench.notice(&theirs);
@@ -141,7 +141,7 @@ fn claims_expire_without_renewal() {
 fn hosts_finished_by_another_instance_are_dropped() {
     let mut bench = ClockedAssignments::three();
     let ours = bench.host_of(true);
-    assert!(bench.update(&ours, "p2", RecordState::Done), "whoever has it in a queue shall drop it");
+    assert!(bench.update(&ours, "p2", ClaimState::Done), "whoever has it in a queue shall drop it");
     assert_eq!(bench.notice(&ours), ClaimAssignment::Done, "it answers until it is down");
     assert_eq!(bench.assignments.claimable(&ours, false, bench.now), Claimable::Taken);
     bench.pass(16);
@@ -154,10 +154,10 @@ fn hosts_finished_by_another_instance_are_dropped() {
 fn a_restarted_instance_keeps_its_unfinished_claims_and_finished_hosts() {
     let mut bench = ClockedAssignments::three();
     let host = bench.host_of(true);
-    let earlier = |state| ClaimRecord { by: "p1".to_owned(), life: "earlier".to_owned(), state };
-    assert!(!bench.assignments.update(&host, &earlier(RecordState::Working), 7, bench.now));
+    let earlier = |state| ClaimRecord { by: "p1".to_owned(), process_id: "earlier".to_owned(), state };
+    assert!(!bench.assignments.update(&host, &earlier(ClaimState::Working), 7, bench.now));
     assert_eq!(bench.assignments.claimable(&host, false, bench.now), Claimable::After(7));
-    bench.assignments.update(&host, &earlier(RecordState::Committed), 8, bench.now);
+    bench.assignments.update(&host, &earlier(ClaimState::Committed), 8, bench.now);
     assert_eq!(
         bench.assignments.claimable(&host, false, bench.now),
         Claimable::Taken,
@@ -168,9 +168,9 @@ fn a_restarted_instance_keeps_its_unfinished_claims_and_finished_hosts() {
         Claimable::After(8),
         "unless the journal knows"
     );
-    assert!(bench.assignments.update(&host, &earlier(RecordState::Done), 9, bench.now));
+    assert!(bench.assignments.update(&host, &earlier(ClaimState::Done), 9, bench.now));
     assert_eq!(bench.assignments.claimable(&host, false, bench.now), Claimable::Taken);
-    bench.assignments.update(&host, &says("p1", RecordState::Done), 10, bench.now);
+    bench.assignments.update(&host, &says("p1", ClaimState::Done), 10, bench.now);
     assert_eq!(
         bench.assignments.claimable(&host, false, bench.now),
         Claimable::After(10),
@@ -182,8 +182,8 @@ fn a_restarted_instance_keeps_its_unfinished_claims_and_finished_hosts() {
 fn outdated_updates_are_ignored() {
     let mut bench = ClockedAssignments::three();
     let host = bench.host_of(true);
-    bench.assignments.update(&host, &says("p2", RecordState::Free), 9, bench.now);
-    bench.assignments.update(&host, &says("p2", RecordState::Working), 8, bench.now);
+    bench.assignments.update(&host, &says("p2", ClaimState::Free), 9, bench.now);
+    bench.assignments.update(&host, &says("p2", ClaimState::Working), 8, bench.now);
     assert_eq!(bench.assignments.claimable(&host, false, bench.now), Claimable::After(9));
 }
 
@@ -192,7 +192,7 @@ fn hosts_of_a_stopped_instance_are_redistributed_at_once() {
     let mut bench = ClockedAssignments::among(&["p2"]);
     let theirs = bench.host_of(false);
     assert_eq!(bench.assignments.members(bench.now), ["p1", "p2"]);
-    bench.assignments.update_member("p2", &says("p2", RecordState::Free), bench.now);
+    bench.assignments.update_member("p2", &says("p2", ClaimState::Free), bench.now);
     assert_eq!(bench.assignments.members(bench.now), ["p1"]);
     assert_eq!(bench.taken(9), std::slice::from_ref(&theirs));
     let mut bench = ClockedAssignments::among(&["p2"]);
@@ -230,7 +230,7 @@ fn hosts_taken_from_running_instances_are_limited() {
     let theirs = (0..200).filter(|number| bench.notice(&host(*number)) == ClaimAssignment::Theirs).count();
     bench.pass(3);
     assert_eq!(bench.assignments.take_over(50, 2, bench.now).len(), 2);
-    bench.assignments.update_member("p2", &says("p2", RecordState::Free), bench.now);
+    bench.assignments.update_member("p2", &says("p2", ClaimState::Free), bench.now);
     assert_eq!(bench.assignments.take_over(50, 2, bench.now).len(), 50, "one that left is another matter");
     assert_eq!(bench.assignments.take_over(500, 2, bench.now).len(), theirs - 52);
 }

@@ -102,8 +102,6 @@ impl<'a> Elector<'a> {
         let ElectorSettings { key, value, limit, scale, link, control, until, recorder } =
             &self.shared.settings;
 
-        // The plan returns either a `request` to send or, in `wake`, a time to wait. `lead` is only set if leadership
-        // has changed.
         let PlanOutput { request, wake, lead } = self.plan.handle(input, Instant::now().into_std());
         match lead {
             Some(true) => recorder.leadership_won(),
@@ -111,8 +109,7 @@ impl<'a> Elector<'a> {
             None => {}
         }
 
-        // `holds_until` is three quarters of the key's TTL after our last write was sent, so no other instance can get
-        // the key before then. The deadline has to be extended before anybody learns that this instance leads.
+        // The deadline has to be extended before anybody learns that this instance leads.
         if let Some(end) = self.plan.holds_until() {
             until.extend(end.into());
         }
@@ -169,7 +166,7 @@ impl<'a> Elector<'a> {
         if is_other_instance {
             self.shared.other_heard.send_replace(Some(Instant::now()));
             // If that instance isn't heard again by this time, operators see it listed as missing.
-            self.shared.attendance.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
+            self.shared.peer_deadlines.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
         }
 
         // A write that expects a missing key is a candidate's attempt. Only renewals show who leads.
@@ -189,8 +186,7 @@ impl<'a> Elector<'a> {
 
         let by = escape_bounded(&by, MAX_NAME);
         tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
-        // Unless this instance holds the key itself, the plan notes `seq` as the revision to overwrite.
-        self.plan.offer(seq)
+        self.plan.accept_offer(seq)
     }
 
     /// Handles a renewal of the key by the leader `name`, which may be this instance. Tells the plan, and updates who
@@ -198,7 +194,7 @@ impl<'a> Elector<'a> {
     fn handle_renewal(&mut self, name: &str) {
         let ElectorSettings { value, recorder, .. } = &self.shared.settings;
         let now = Instant::now();
-        self.plan.hear(now.into_std());
+        self.plan.note_renewal(now.into_std());
 
         let is_own = name == value;
         let known = KnownLeader::heard(self.leader.as_ref(), name, is_own, self.plan.ttl(), now);
@@ -208,8 +204,7 @@ impl<'a> Elector<'a> {
         self.publish();
     }
 
-    /// Publishes the state of the election within this process. `trouble` is why the last attempt has failed, unless
-    /// another instance simply leads. It is logged whenever it changes.
+    /// Publishes the state of the election within this process, and logs each new problem.
     fn publish(&self) {
         let snapshot = &self.shared.snapshot;
         let trouble = self.plan.trouble();
@@ -243,7 +238,7 @@ fn due_after<'a>(wait: Duration) -> NextInput<'a> {
 pub(super) fn wait_for(wait: PlanWait, random: u32) -> Duration {
     match wait {
         PlanWait::Settle => SETTLE_DELAY,
-        PlanWait::Table(entry) => retry_wait(entry.min(LAST_BACKOFF_ENTRY), random),
+        PlanWait::Backoff(entry) => retry_wait(entry.min(LAST_BACKOFF_ENTRY), random),
         PlanWait::None => Duration::ZERO,
     }
 }

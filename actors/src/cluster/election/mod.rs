@@ -40,7 +40,6 @@ const MAX_VALUE: usize = 1024;
 /// An instance that was heard longer ago than this may have stopped since.
 const JUST_HEARD: Duration = Duration::from_secs(1);
 
-/// The settings of the leader election.
 #[derive(Clone)]
 pub struct ElectorSettings {
     /// The key in the bucket that decides who leads.
@@ -56,7 +55,6 @@ pub struct ElectorSettings {
     pub control: ControlHandle,
     /// Until when this instance may act as the leader. Extended with every successful write.
     pub until: LeadingUntil,
-    /// Receives events for the metrics.
     pub recorder: Recorder,
 }
 
@@ -86,7 +84,7 @@ struct ElectionShared {
     settings: ElectorSettings,
     snapshot: watch::Sender<ElectionSnapshot>,
     /// By when each other instance has to be heard again, or else counts as missing.
-    attendance: PeerDeadlines,
+    peer_deadlines: PeerDeadlines,
     /// When another instance last wrote the key, or tried to.
     other_heard: watch::Sender<Option<Instant>>,
     /// Tells the task to hand over. Has a receiver only while the task runs.
@@ -105,7 +103,7 @@ impl ElectionHandle {
         Self(Arc::new(ElectionShared {
             settings,
             snapshot: watch::Sender::default(),
-            attendance: PeerDeadlines::default(),
+            peer_deadlines: PeerDeadlines::default(),
             other_heard: watch::Sender::new(None),
             leaving: watch::Sender::new(false),
             handed_over: watch::Sender::new(None),
@@ -140,7 +138,7 @@ impl ElectionHandle {
 
     /// The instances that have taken part within the last day, and no longer do.
     pub fn missing(&self) -> Vec<String> {
-        self.0.attendance.missing(Instant::now())
+        self.0.peer_deadlines.missing(Instant::now())
     }
 
     /// The current state of the election. Never waits for the task.

@@ -40,7 +40,7 @@ pub(super) enum PlanWait {
     Settle,
     /// This entry of the link's table of retry delays, which grow up to 20 s, with jitter. An instance that holds the
     /// key waits for entry 0 between its writes.
-    Table(usize),
+    Backoff(usize),
     /// No wait, because the leader has offered to hand over.
     None,
 }
@@ -158,14 +158,13 @@ impl ElectionPlan {
         self.trouble.as_deref()
     }
 
-    /// The TTL of the bucket.
     pub(super) const fn ttl(&self) -> Duration {
         self.ttl
     }
 
     /// Handles the announcement of a stopping leader. `seq` is the revision of its last write; whoever
     /// replaces it becomes the leader. Returns true if the next attempt should be made at once.
-    pub(super) fn offer(&mut self, seq: u64) -> bool {
+    pub(super) fn accept_offer(&mut self, seq: u64) -> bool {
         if self.holds_key() {
             return false;
         }
@@ -175,7 +174,7 @@ impl ElectionPlan {
     }
 
     /// Notes that a leader has renewed the key, so that its value can't have expired for another TTL.
-    pub(crate) const fn hear(&mut self, now: Instant) {
+    pub(crate) const fn note_renewal(&mut self, now: Instant) {
         self.quiet_since = Some(now);
     }
 
@@ -194,31 +193,33 @@ impl ElectionPlan {
     /// Handles an input and returns the next step.
     pub(super) fn handle(&mut self, input: PlanInput, now: Instant) -> PlanOutput {
         match input {
-            PlanInput::Due => self.due(now),
+            PlanInput::Due => self.handle_due(now),
             PlanInput::Opened(Ok(ttl)) if !VALID_TTLS.contains(&ttl) => {
                 let fault = format!(
                     "the election bucket has a TTL of {}, but the TTL must be between 1 s and 1 h",
                     rounded(ttl)
                 );
-                self.failed(&CasFault::Other(fault), now)
+                self.handle_failure(&CasFault::Other(fault), now)
             }
             PlanInput::Opened(Ok(ttl)) => {
                 self.ttl = ttl;
                 self.phase = ElectionPhase::Candidate;
                 self.trouble = None;
-                self.due(now)
+                self.handle_due(now)
             }
-            PlanInput::Written(Ok(seq)) => self.written(seq, now),
-            PlanInput::Opened(Err(fault)) | PlanInput::Written(Err(fault)) => self.failed(&fault, now),
+            PlanInput::Written(Ok(seq)) => self.handle_written(seq, now),
+            PlanInput::Opened(Err(fault)) | PlanInput::Written(Err(fault)) => {
+                self.handle_failure(&fault, now)
+            }
         }
     }
 
     /// Takes the next step after a wait: opens the bucket, writes the key, or begins to lead.
-    fn due(&mut self, now: Instant) -> PlanOutput {
+    fn handle_due(&mut self, now: Instant) -> PlanOutput {
         // If the process was suspended or the thread blocked, the last write may be so old that another
         // instance leads by now.
         if self.is_stale(now) {
-            return self.failed(&suspended(), now);
+            return self.handle_failure(&suspended(), now);
         }
 
         let after = match self.phase {
@@ -231,7 +232,7 @@ impl ElectionPlan {
             }
             ElectionPhase::Settling => {
                 self.phase = ElectionPhase::Leading;
-                return PlanOutput { request: None, wake: Some(PlanWait::Table(0)), lead: Some(true) };
+                return PlanOutput { request: None, wake: Some(PlanWait::Backoff(0)), lead: Some(true) };
             }
             ElectionPhase::Won | ElectionPhase::Leading => self.seq,
         };
@@ -241,7 +242,7 @@ impl ElectionPlan {
         PlanOutput { request: Some(BucketRequest::Write { after }), wake: None, lead: None }
     }
 
-    fn written(&mut self, seq: u64, now: Instant) -> PlanOutput {
+    fn handle_written(&mut self, seq: u64, now: Instant) -> PlanOutput {
         self.failures = 0;
         self.trouble = None;
         self.quiet_since = None;
@@ -256,15 +257,16 @@ impl ElectionPlan {
         };
 
         if self.is_stale(now) {
-            return self.failed(&suspended(), now);
+            return self.handle_failure(&suspended(), now);
         }
 
-        let wake = if self.phase == ElectionPhase::Settling { PlanWait::Settle } else { PlanWait::Table(0) };
+        let wake =
+            if self.phase == ElectionPhase::Settling { PlanWait::Settle } else { PlanWait::Backoff(0) };
         PlanOutput { request: None, wake: Some(wake), lead: None }
     }
 
     /// Ends any leadership and waits with backoff, or not at all if a stopping leader has offered the key.
-    fn failed(&mut self, fault: &CasFault, now: Instant) -> PlanOutput {
+    fn handle_failure(&mut self, fault: &CasFault, now: Instant) -> PlanOutput {
         let lead = if self.leads() { Some(false) } else { None };
 
         match fault {
@@ -282,7 +284,7 @@ impl ElectionPlan {
         self.last_write = None;
         self.failures = self.failures.saturating_add(1);
 
-        let wake = if self.offered.is_some() { PlanWait::None } else { PlanWait::Table(self.failures) };
+        let wake = if self.offered.is_some() { PlanWait::None } else { PlanWait::Backoff(self.failures) };
         PlanOutput { request: None, wake: Some(wake), lead }
     }
 

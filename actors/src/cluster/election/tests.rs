@@ -58,7 +58,7 @@ fn timeout() -> CasFault {
 fn leadership_needs_two_writes_and_a_delay() {
     let mut bench = ClockedElection::candidate();
     let first = bench.feed(PlanInput::Written(Ok(7)));
-    assert_eq!((first.lead, first.wake), (None, Some(PlanWait::Table(0))));
+    assert_eq!((first.lead, first.wake), (None, Some(PlanWait::Backoff(0))));
     assert_eq!(bench.plan.state(), ElectionState::Winning);
     bench.feed(PlanInput::Due);
     let second = bench.feed(PlanInput::Written(Ok(8)));
@@ -75,7 +75,7 @@ fn a_leader_renews_from_its_own_revision() {
     for seq in 8..12 {
         assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: seq }));
         let step = bench.feed(PlanInput::Written(Ok(seq + 1)));
-        assert_eq!((step.lead, step.wake), (None, Some(PlanWait::Table(0))));
+        assert_eq!((step.lead, step.wake), (None, Some(PlanWait::Backoff(0))));
     }
 }
 
@@ -120,7 +120,7 @@ fn after_a_timeout_the_own_revision_is_replaced_but_two_writes_are_needed_again(
 fn the_backoff_of_candidates_grows() {
     let mut bench = ClockedElection::candidate();
     for tries in 1..=50 {
-        assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::Table(tries)));
+        assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::Backoff(tries)));
         bench.feed(PlanInput::Due);
     }
     assert_eq!(bench.plan.campaigns(), 51);
@@ -186,21 +186,21 @@ fn a_bucket_without_a_usable_ttl_is_rejected() {
 fn delays_are_those_of_the_choria_provisioner() {
     const MIDDLE: u32 = u32::MAX / 2;
     assert_eq!(wait_for(PlanWait::Settle, MIDDLE).as_millis(), 200);
-    assert_eq!(wait_for(PlanWait::Table(0), MIDDLE).as_millis(), 499);
-    assert_eq!(wait_for(PlanWait::Table(0), u32::MAX).as_millis(), 750);
-    assert_eq!(wait_for(PlanWait::Table(4), MIDDLE).as_millis(), 1_999);
+    assert_eq!(wait_for(PlanWait::Backoff(0), MIDDLE).as_millis(), 499);
+    assert_eq!(wait_for(PlanWait::Backoff(0), u32::MAX).as_millis(), 750);
+    assert_eq!(wait_for(PlanWait::Backoff(4), MIDDLE).as_millis(), 1_999);
 }
 
 #[test]
 fn candidates_try_at_least_every_five_seconds_on_average() {
-    assert_eq!(wait_for(PlanWait::Table(1000), u32::MAX).as_millis(), 7_500);
+    assert_eq!(wait_for(PlanWait::Backoff(1000), u32::MAX).as_millis(), 7_500);
 }
 
 #[test]
 fn an_offer_is_accepted_with_the_offered_revision() {
     let mut bench = ClockedElection::candidate();
     bench.fail(conflict());
-    assert!(bench.plan.offer(41), "nothing is under way, so now");
+    assert!(bench.plan.accept_offer(41), "nothing is under way, so now");
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 41 }));
     bench.feed(PlanInput::Written(Ok(42)));
     assert_eq!(bench.plan.state(), ElectionState::Winning, "two writes are needed all the same");
@@ -209,17 +209,17 @@ fn an_offer_is_accepted_with_the_offered_revision() {
 #[test]
 fn an_offer_during_a_write_is_accepted_right_after_it() {
     let mut bench = ClockedElection::candidate();
-    bench.plan.offer(41);
+    bench.plan.accept_offer(41);
     assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::None));
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 41 }));
-    assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::Table(2)), "another candidate was faster");
+    assert_eq!(bench.fail(conflict()).wake, Some(PlanWait::Backoff(2)), "another candidate was faster");
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 0 }));
 }
 
 #[test]
 fn a_leader_ignores_offers_and_resigns_once() {
     let mut bench = ClockedElection::leader();
-    assert!(!bench.plan.offer(41));
+    assert!(!bench.plan.accept_offer(41));
     assert_eq!(bench.plan.resign(), Some(8));
     assert_eq!((bench.plan.resign(), bench.plan.leads()), (None, false));
     assert_eq!(ClockedElection::candidate().plan.resign(), None);
@@ -228,7 +228,7 @@ fn a_leader_ignores_offers_and_resigns_once() {
 #[test]
 fn a_delete_marker_is_replaced_after_the_ttl() {
     let mut bench = ClockedElection::candidate();
-    bench.plan.hear(bench.now);
+    bench.plan.note_renewal(bench.now);
     bench.now += Duration::from_mins(1);
     bench.fail(conflict());
     assert_eq!(
@@ -239,7 +239,7 @@ fn a_delete_marker_is_replaced_after_the_ttl() {
     bench.now += Duration::from_secs(1);
     bench.fail(conflict());
     assert_eq!(bench.feed(PlanInput::Due).request, Some(BucketRequest::Write { after: 9 }));
-    bench.plan.hear(bench.now);
+    bench.plan.note_renewal(bench.now);
     bench.fail(conflict());
     assert_eq!(
         bench.feed(PlanInput::Due).request,
@@ -261,7 +261,7 @@ fn a_key_that_does_not_expire_is_reported() {
     let trouble = fail_after(1).unwrap();
     assert!(trouble.contains("no leader has been active for over 90 s"), "{trouble}");
     assert_eq!(fail_after(5), Some(trouble), "another text would be logged again");
-    bench.plan.hear(bench.now);
+    bench.plan.note_renewal(bench.now);
     bench.fail(conflict());
     assert_eq!(bench.plan.trouble(), None);
 }
