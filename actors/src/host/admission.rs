@@ -9,13 +9,6 @@
 //! `Attempt::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
 //! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
 //! configuration, and before `configure`.
-//!
-//! `admissions` is `None` if any machine may have any name. Three kinds of key occur: the *fresh* key that Choria has
-//! just created, the machine's SSH host keys, which sign it, and `applicant.key`, the one host key by which admission
-//! judges the machine.
-//!
-//! `report` tells the `Scheduler` about the attempt: after `Silent`, the attempt doesn't count against `in_flight`
-//! until it reports `Answered`.
 
 use std::time::Duration;
 
@@ -30,8 +23,8 @@ use crate::admission::{ATTESTATION_WITHIN, Applicant, Labels, NotAdmitted, Pendi
 use crate::model::{AttemptError, AttemptOutcome, PendingMachine, Step};
 
 /// The first and the longest pause between two calls of `inventory`. The script takes 50 to 500 ms.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(100);
+const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
 /// Where the script of `init` writes the attestation.
 const ATTESTATION_FILE: &str = "/etc/choria/evidence.json";
 
@@ -59,17 +52,16 @@ impl Attempt {
             || (self.is_in_renewal() && has_attested_before())
     }
 
-    /// The key that the server has created in this attempt, which its attestation has to sign.
+    /// The Choria key that the server has created in this attempt, which its attestation has to sign.
     pub(super) fn fresh_key(&self) -> Option<FreshKey> {
         match &self.server.key {
-            Some(key) => Some(FreshKey::of_ed25519(&key.proven)),
+            Some(key) => Some(FreshKey::of_ed25519(&key.verified_public_key)),
             None => self.server.csr_key.clone(),
         }
     }
 
     /// Fetches the facts with the host key attestation, and ends the attempt if the machine may not have its name.
     pub(super) async fn inventory_and_admission(&mut self) -> Result<(), AttemptStop> {
-        // The machine's request for admission: its name, its invitation, and its host key or why it has none.
         let mut applicant = self.await_attestation().await?;
 
         let tracker = &self.context.tracker;
@@ -79,29 +71,28 @@ impl Attempt {
         let mut labels = Labels::new();
         if let Some(admissions) = tracker.store.admissions() {
             self.update_protection(&applicant, &self.identity).await?;
-            self.choose_key(&mut applicant, &self.identity).await?;
+            self.choose_host_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
             // owner is pinged one last time.
             self.unless_stopped(tracker.fleet_scan.look_for_ephemeral(&self.identity)).await?;
 
-            // Returns the labels that the machine would get, and binds nothing. `Removed`: the machine may be one that
-            // was removed from the deployment.
-            let examined = self.unless_stopped(admissions.examine(&applicant)).await?;
-            if matches!(examined, Err(Refusal::Removed(_))) {
+            // This binds nothing yet.
+            let admission_result = self.unless_stopped(admissions.examine(&applicant)).await?;
+            if matches!(admission_result, Err(Refusal::Removed(_))) {
                 // If the removed machine waits under the name of its running replacement, this shuts it down.
                 // Operators would otherwise see the replacement as pending.
                 tracker.fleet_scan.shut_down_removed_machine(&self.identity);
             }
-            labels = match examined {
+            labels = match admission_result {
                 Ok(labels) => labels,
                 // A clone of a running server is handled as `duplicates` says, so that check comes first.
                 Err(Refusal::NotAdmitted(NotAdmitted::Pending(reason)))
                     if admissions.settings.is_implicit || matches!(reason, PendingReason::Reserved(_)) =>
                 {
-                    self.server.refusal = Some(pending(&applicant, &reason));
+                    self.server.protected_name_refusal = Some(pending_machine(&applicant, &reason));
                     return Ok(());
                 }
-                Err(refusal) => return Err(not_admitted(&applicant, refusal)),
+                Err(refusal) => return Err(stop_for_refusal(&applicant, refusal)),
             };
 
             // Only the machine that owns the name can end the absence that is recorded for the name.
@@ -127,20 +118,22 @@ impl Attempt {
     /// Protects this name now if its server has just been confirmed, or was confirmed by an earlier release.
     async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), AttemptStop> {
         let protected = self.unless_stopped(self.context.tracker.store.protect_name(name)).await?;
-        protected.map_err(|error| not_admitted(applicant, error.into()))
+        protected.map_err(|error| stop_for_refusal(applicant, error.into()))
     }
 
     /// Ends the attempt if the name belongs to a confirmed server, and this may be another machine.
     pub(super) async fn refuse_protected_name(&mut self) -> Result<(), AttemptStop> {
-        if let Some(machine) = self.server.refusal.take() {
+        if let Some(machine) = self.server.protected_name_refusal.take() {
             return Err(AttemptOutcome::Pending(machine).into());
         }
 
         // A server that has not replied to its reprovision request may never have received it.
         let tracker = &self.context.tracker;
-        let running = tracker.store.lock().records.running_name(&self.identity);
-        let is_unanswered =
-            tracker.store.admissions().is_some_and(|admissions| admissions.has_unanswered_request(&running));
+        let running_name = tracker.store.lock().records.running_name(&self.identity);
+        let is_unanswered = tracker
+            .store
+            .admissions()
+            .is_some_and(|admissions| admissions.has_unanswered_request(&running_name));
         if is_unanswered
             && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?
         {
@@ -156,13 +149,13 @@ impl Attempt {
             return Ok(false);
         }
 
-        let running = self.context.tracker.store.lock().records.running_name(&self.identity);
-        let key = match admissions.binding(&running).key {
-            Some(bound) => self.unless_stopped(self.attests_alone(&bound)).await?.then_some(bound),
+        let running_name = self.context.tracker.store.lock().records.running_name(&self.identity);
+        let key = match admissions.binding(&running_name).key {
+            Some(bound) => self.unless_stopped(self.ask_whether_attests(&bound)).await?.then_some(bound),
             None => None,
         };
         let applicant = Applicant {
-            name: running,
+            name: running_name,
             key: key.ok_or(AttestationError::Missing),
             invitation: None,
             is_reprovisioned: self.is_expected_back(),
@@ -182,11 +175,11 @@ impl Attempt {
     /// A machine can attest several host keys. In order of preference, the choice is a revoked key, the key that is
     /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
     /// a machine its name nor hides its removal.
-    async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
+    async fn choose_host_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
 
         let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
-        if let Some(key) = chosen.map_err(|error| not_admitted(applicant, error.into()))? {
+        if let Some(key) = chosen.map_err(|error| stop_for_refusal(applicant, error.into()))? {
             applicant.key = Ok(key);
         }
         Ok(())
@@ -194,7 +187,7 @@ impl Attempt {
 
     /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
     /// of its keys. Does nothing if the server's original name is bound.
-    async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
+    async fn choose_host_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
         if *alias == self.identity || admissions.binding(&self.identity).key.is_some() {
@@ -202,7 +195,7 @@ impl Attempt {
         }
 
         self.update_protection(&applicant, alias).await?;
-        self.choose_key(&mut applicant, alias).await?;
+        self.choose_host_key(&mut applicant, alias).await?;
         if let Some(machine) = &mut self.server.machine {
             machine.key = applicant.key.clone().ok();
         }
@@ -220,7 +213,7 @@ impl Attempt {
             admissions.map_or(ATTESTATION_WITHIN, |admissions| admissions.settings.attestation_within);
         let deadline = Instant::now() + timeout;
         let uses_invitations = admissions.is_some();
-        let mut pause = FIRST_PAUSE;
+        let mut poll_delay = FIRST_POLL_DELAY;
         let mut reported_silent = false;
 
         loop {
@@ -230,19 +223,18 @@ impl Attempt {
                 None => Err(AttestationError::Missing),
             };
 
-            let left = deadline.saturating_duration_since(Instant::now());
+            let time_left = deadline.saturating_duration_since(Instant::now());
             // An attestation for an earlier key, or for none, shows that the machine has the script. An invitation only
             // counts with an attestation.
             let is_invited = uses_invitations && facts.invitation.is_some();
-            let is_coming = is_expected || is_invited || keys == Err(AttestationError::OtherKey);
-            // `may_pass`: the attestation is missing or for an earlier key, which a later `inventory` can change.
-            let may_come_later =
-                is_coming && fresh.is_some() && keys.as_ref().is_err_and(AttestationError::may_pass);
-            if !may_come_later || left.is_zero() {
+            let is_attestation_coming = is_expected || is_invited || keys == Err(AttestationError::OtherKey);
+            let may_come_later = is_attestation_coming
+                && fresh.is_some()
+                && keys.as_ref().is_err_and(AttestationError::may_pass);
+            if !may_come_later || time_left.is_zero() {
                 if reported_silent {
                     self.report(AttemptEvent::Answered);
                 }
-                // The mark is a piece of the attestation, on which requests can filter to reach only this machine.
                 self.server.mark = facts.claim().map(|(_, mark)| mark);
                 self.server.host_keys = keys.clone().unwrap_or_default();
 
@@ -261,8 +253,8 @@ impl Attempt {
                 self.report(AttemptEvent::Silent);
                 reported_silent = true;
             }
-            self.unless_stopped(sleep(pause.min(left))).await?;
-            pause = (pause * 3 / 2).min(LONGEST_PAUSE);
+            self.unless_stopped(sleep(poll_delay.min(time_left))).await?;
+            poll_delay = (poll_delay * 3 / 2).min(MAX_POLL_DELAY);
         }
     }
 
@@ -271,7 +263,7 @@ impl Attempt {
         // The configuration may rename the server with its setting `identity`.
         let serves_as = reply.serves_as();
         if let Some(alias) = &serves_as {
-            self.choose_key_for_alias(alias).await?;
+            self.choose_host_key_for_alias(alias).await?;
         }
 
         let (Some(admissions), Some(applicant)) =
@@ -285,28 +277,28 @@ impl Attempt {
             None => admissions.binding(&self.identity).labels,
         };
 
-        // The mark is a piece of the attestation. Requests filter on it to exclude earlier machines with this name,
-        // which only works if the new configuration keeps the attestation among the server's facts.
+        // Requests filter on the mark to exclude earlier machines with this name, which only works if the new
+        // configuration keeps the attestation among the server's facts.
         let has_mark = applicant.key.is_ok() && keeps_attestation(reply);
         let mark = if has_mark { self.server.mark.as_ref() } else { None };
         match admissions.admit(applicant, &labels, serves_as.as_ref(), mark).await {
             Ok(true) => Ok(()),
             // The machine's labels have changed since the helper saw them, so the helper has to run again.
             Ok(false) => Err(AttemptOutcome::Interrupted.into()),
-            Err(refusal) => Err(not_admitted(applicant, refusal)),
+            Err(refusal) => Err(stop_for_refusal(applicant, refusal)),
         }
     }
 
     /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
     /// The name is then *vacant*, and the next attempt starts over.
-    pub(super) async fn check_name_is_kept(&self) -> Result<(), AttemptStop> {
+    pub(super) async fn require_name_not_lost(&self) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
 
         // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
         // have changed the binding since, so it is read again. If that fails, the attempt ends too.
         let is_resumed = self.server.applicant.is_none();
-        let is_unknown = is_resumed && admissions.refresh(&self.identity).await.is_err();
-        if is_unknown || admissions.is_vacant(&self.identity) {
+        let is_binding_unknown = is_resumed && admissions.refresh(&self.identity).await.is_err();
+        if is_binding_unknown || admissions.is_vacant(&self.identity) {
             return Err(AttemptOutcome::Interrupted.into());
         }
         Ok(())
@@ -323,7 +315,7 @@ pub(super) fn has_attestation_file(files: &str) -> bool {
     files.split(':').any(|file| file == ATTESTATION_FILE)
 }
 
-fn pending(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
+fn pending_machine(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
     let is_known = applicant.is_reprovisioned || reason.is_bound();
     PendingMachine { reason: reason.to_string(), key: applicant.key.clone().ok(), is_known }
 }
@@ -332,7 +324,7 @@ fn pending(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
 ///
 /// The list of pending machines is limited. `is_known` exempts those that may be servers of ours, because we have
 /// reprovisioned them or their name is bound.
-fn not_admitted(applicant: &Applicant, refusal: Refusal) -> AttemptStop {
+fn stop_for_refusal(applicant: &Applicant, refusal: Refusal) -> AttemptStop {
     match refusal {
         Refusal::Removed(reason) => {
             let key = applicant.key.clone().ok();
@@ -340,7 +332,7 @@ fn not_admitted(applicant: &Applicant, refusal: Refusal) -> AttemptStop {
                 .into()
         }
         Refusal::NotAdmitted(NotAdmitted::Pending(reason)) => {
-            AttemptOutcome::Pending(pending(applicant, &reason)).into()
+            AttemptOutcome::Pending(pending_machine(applicant, &reason)).into()
         }
         // The store of the bindings has failed, which says nothing about the machine.
         Refusal::NotAdmitted(NotAdmitted::Bucket(error)) => AttemptError::Connection {

@@ -7,13 +7,6 @@
 //!
 //! Before a request that changes the server, the intent is written to the journal. Authority is checked after that
 //! write, because the disk may be slow.
-//!
-//! In a cluster that shares the work, the claim is checked in three ways. `has_expired` says that its deadline has
-//! passed, after which the attempt must not even finish. `holds` is also false if the claim is known to be lost before
-//! that deadline, and is checked until the attempt is committed. `confirm` asks the broker before a change.
-//!
-//! The *commitment* is shared with the roster, and says where the next attempt would resume (`Resume`). `progress` has
-//! the steps and errors that operators see. The *ledger* records the server's provider steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,8 +43,7 @@ use crate::model::{AttemptError, AttemptOutcome, CallFailure, RemoteAction, Step
 const FIRST_REPLY_WITHIN: Duration = Duration::from_secs(2);
 /// How often an attempt that waits checks that it still has its claim.
 const CHECK_CLAIM_EVERY: Duration = Duration::from_secs(1);
-/// Maximum length of the recorded reason of a failed request, in characters.
-const MAX_REASON: usize = 300;
+const MAX_REASON_CHARS: usize = 300;
 /// How often delayed requests may replace the server's key before the attempt fails.
 const MAX_REPLACED_KEYS: u32 = 3;
 /// Error message of a server that is not in provisioning mode.
@@ -64,8 +56,7 @@ pub(super) struct Attempt {
     pub(super) number: u64,
     pub(super) context: AttemptContext,
     pub(super) progress: AttemptProgress,
-    /// The scheduler, which has started this attempt.
-    owner: Recipient<AttemptReport>,
+    scheduler: Recipient<AttemptReport>,
     /// Canceled to end the attempt at its next safe point.
     pub(super) stop: CancellationToken,
     /// Raised when one request gets two different replies, as from two machines with this name.
@@ -75,20 +66,15 @@ pub(super) struct Attempt {
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
 
-    /// What the server has sent in this attempt.
     pub(super) server: ServerData,
     /// The response of the rules or the helper. `None` until they have run.
     pub(super) reply: Option<Arc<HelperReply>>,
-    /// Whether the attempt is committed, and what it leaves for the next one to finish.
     pub(super) resume: ResumeState,
-    /// The ledger of the server's provider steps, and whether any of them may have to be undone.
     pub(super) steps: StepState,
-    /// Whether the server has passed the checks after which a failure may be rolled back.
     pub(super) rollback_gate: RollbackGate,
-    /// Measures how long a reprovisioned server waits, for the deadline after which it is rolled back.
     pub(super) clock: OutageClock,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
-    contact_timer: Option<AbortHandle>,
+    first_reply_timer: Option<AbortHandle>,
 }
 
 /// One failed try of a request.
@@ -120,13 +106,12 @@ impl From<LinkError> for FailedTry {
 /// Why an attempt does not continue.
 #[derive(Debug)]
 pub(super) enum AttemptStop {
-    /// The attempt ends with this outcome.
     End(AttemptOutcome),
     Failed(AttemptError),
     /// A delayed request replaced the server's key. Everything that depends on the key must be repeated.
     KeyReplaced,
     /// Another instance may have claimed the server. Nothing may be undone either.
-    NotOurs,
+    ClaimLost,
     /// The roster has started another attempt for the server.
     Replaced,
 }
@@ -156,7 +141,7 @@ impl Attempt {
             steps: StepState::new(steps),
             resume: ResumeState::new(commitment),
             rollback_gate: RollbackGate::default(),
-            conflict: ConflictFlag::of_attempt(span),
+            conflict: ConflictFlag::for_attempt(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
             clock: OutageClock::start(),
             identity,
@@ -164,11 +149,11 @@ impl Attempt {
             context,
             reply,
             progress,
-            owner,
+            scheduler: owner,
             stop,
             claim: None,
             server: ServerData::default(),
-            contact_timer: None,
+            first_reply_timer: None,
         }
     }
 
@@ -192,7 +177,7 @@ impl Attempt {
             Err(AttemptStop::Failed(error)) => AttemptOutcome::Failed(error),
             // The attempt could not start over with a new key.
             Err(AttemptStop::KeyReplaced) => AttemptOutcome::Failed(AttemptError::KeyReplaced),
-            Err(AttemptStop::NotOurs) => {
+            Err(AttemptStop::ClaimLost) => {
                 tracing::info!(host = %self.identity, "abandoning this provisioning attempt, because another \
                     instance may have claimed the server");
                 return self.finish(AttemptOutcome::Interrupted);
@@ -211,13 +196,12 @@ impl Attempt {
     /// Ends the attempt: tells `servers` if the server may have been configured, releases the claim, and reports the
     /// outcome to the `Scheduler`.
     fn finish(self, outcome: AttemptOutcome) {
-        if let Some(timer) = &self.contact_timer {
+        if let Some(timer) = &self.first_reply_timer {
             timer.abort();
         }
         if let AttemptOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
-        // Unfinished: `configure` had no reply, or the server is configured and has not confirmed its restart.
         if self.resume.is_unfinished() {
             // The request may have worked without a reply, so begin to look for the running server.
             let fleet_scan = &self.context.tracker.fleet_scan;
@@ -234,9 +218,9 @@ impl Attempt {
             }
         }
 
-        // `unfinished` tells the roster that the next attempt continues this one, instead of starting over:
-        // - If the server is configured and the provider steps after that may not be done (`has_unfinished_steps`),
-        //   those steps must be finished even without the claim.
+        // The next attempt continues this one instead of starting over, with two special cases:
+        // - If the server is configured and the provider steps after that may not be done, those steps must be finished
+        //   even without the claim.
         // - Otherwise, an expired claim leaves nothing to continue, because another instance may have started over.
         let is_cut_short = matches!(outcome, AttemptOutcome::Elsewhere | AttemptOutcome::Interrupted);
         let unfinished = if self.has_unfinished_steps() {
@@ -255,24 +239,24 @@ impl Attempt {
         let reply = if is_reusable { self.reply } else { None };
 
         let end = AttemptEnd { outcome, unfinished, reply };
-        self.owner.do_send(AttemptReport { attempt_id: self.number, event: AttemptEvent::Ended(end) });
+        self.scheduler.do_send(AttemptReport { attempt_id: self.number, event: AttemptEvent::Ended(end) });
     }
 
-    fn start_contact_timer(&mut self) {
-        let owner = self.owner.clone();
+    fn start_first_reply_timer(&mut self) {
+        let scheduler = self.scheduler.clone();
         let attempt_id = self.number;
 
         let timer = spawn(async move {
             sleep(FIRST_REPLY_WITHIN).await;
-            owner.do_send(AttemptReport { attempt_id, event: AttemptEvent::Silent });
+            scheduler.do_send(AttemptReport { attempt_id, event: AttemptEvent::Silent });
         });
-        self.contact_timer = Some(timer.abort_handle());
+        self.first_reply_timer = Some(timer.abort_handle());
     }
 
     /// Provisions the server. Starts over if a delayed request replaces its key, or if several machines
     /// answer and one of them can be singled out.
     async fn provision_with_current_key(&mut self) -> Result<AttemptOutcome, AttemptStop> {
-        self.start_contact_timer();
+        self.start_first_reply_timer();
 
         let mut resume = self.resume.commitment().resume();
         let mut replaced_keys = 0;
@@ -296,8 +280,8 @@ impl Attempt {
                     }
 
                     // Keep what the server has reported for `helper test`, even if the attempt has failed.
-                    self.keep_input();
-                    self.keep_facts(matches!(result, Ok(AttemptOutcome::Provisioned)));
+                    self.remember_helper_input();
+                    self.add_facts_to_details(matches!(result, Ok(AttemptOutcome::Provisioned)));
                     return result;
                 }
             }
@@ -305,7 +289,7 @@ impl Attempt {
     }
 
     pub(super) fn report(&self, event: AttemptEvent) {
-        self.owner.do_send(AttemptReport { attempt_id: self.number, event });
+        self.scheduler.do_send(AttemptReport { attempt_id: self.number, event });
     }
 
     /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
@@ -329,7 +313,7 @@ impl Attempt {
     }
 
     /// Completes soon after the claim has expired, and never if the attempt needs none.
-    async fn claim_expired(&self) {
+    async fn wait_for_claim_expiry(&self) {
         let Some(claim) = &self.claim else { return std::future::pending().await };
         while !claim.has_expired() {
             sleep(CHECK_CLAIM_EVERY).await;
@@ -354,8 +338,10 @@ impl Attempt {
     /// For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
     fn must_stop(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
-        let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
-        self.stop.is_cancelled() || self.context.run_state.borrow().stops_attempt(is_in_renewal) || !may_begin
+        let holds_claim = self.claim.as_ref().is_none_or(|claim| claim.holds());
+        self.stop.is_cancelled()
+            || self.context.run_state.borrow().stops_attempt(is_in_renewal)
+            || !holds_claim
     }
 
     /// Starts a step, if the attempt may continue.
@@ -364,8 +350,13 @@ impl Attempt {
         self.enter_try(step, 1, None)
     }
 
-    /// Like `enter`, for try `number` of the step, counted from 1. `error` is that of the previous try.
-    fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), AttemptStop> {
+    /// `try_number` counts from 1.
+    fn enter_try(
+        &self,
+        step: Step,
+        try_number: u32,
+        previous_error: Option<&str>,
+    ) -> Result<(), AttemptStop> {
         self.check_authority()?;
 
         if !self.is_committed() {
@@ -376,11 +367,11 @@ impl Attempt {
                 return Err(AttemptOutcome::Interrupted.into());
             }
         }
-        if self.key_is_replaced() {
+        if self.is_key_replaced() {
             return Err(AttemptStop::KeyReplaced);
         }
 
-        self.progress.note(step, number, error, Instant::now().into_std());
+        self.progress.note(step, try_number, previous_error, Instant::now().into_std());
         Ok(())
     }
 
@@ -394,18 +385,18 @@ impl Attempt {
             biased;
             () = self.stop.cancelled() => Err(AttemptOutcome::Interrupted.into()),
             // Another instance may have the server by now.
-            () = self.claim_expired() => Err(AttemptOutcome::Interrupted.into()),
+            () = self.wait_for_claim_expiry() => Err(AttemptOutcome::Interrupted.into()),
             result = work => Ok(result),
         }
     }
 
-    /// Sends a request until the server gives a valid reply or all tries have failed. `unfinished` is what the next
-    /// attempt has to finish if this one is interrupted after the request was sent.
+    /// Sends a request until the server gives a valid reply or all tries have failed. The next attempt continues from
+    /// `resume_from` if this one is interrupted after the request was sent.
     pub(super) async fn call<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
         input: &Zeroizing<String>,
-        unfinished: Option<Resume>,
+        resume_from: Option<Resume>,
     ) -> Result<T, AttemptStop> {
         let RemoteAction { step, tries, .. } = action;
         self.resume.note_step(step);
@@ -421,7 +412,7 @@ impl Attempt {
                 // A new key invalidates the token of a configured server.
                 let changes_server = action.changes_server || (step == Step::Gen25519 && self.is_committed());
                 if changes_server {
-                    self.record_intent(step, unfinished.as_ref()).await?;
+                    self.record_intent(step, resume_from.as_ref()).await?;
                 }
             }
 
@@ -439,8 +430,8 @@ impl Attempt {
             // that is an error or invalid also shows that the request was sent.
             was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
 
-            // `may_be_gone` is set if an earlier attempt has sent the restart. Silence then most likely means that it
-            // worked; if not, discovery finds the server again.
+            // After an earlier attempt has sent the restart, silence most likely means that it worked; if not,
+            // discovery finds the server again.
             if kind == CallFailure::NoReply && action.may_be_gone {
                 return Err(AttemptOutcome::AlreadyServing.into());
             }
@@ -452,20 +443,20 @@ impl Attempt {
                 return Err(AttemptError::Call { step, tries: number, reason, kind, refusal }.into());
             }
 
-            let reason = escape_bounded(&reason, MAX_REASON);
+            let reason = escape_bounded(&reason, MAX_REASON_CHARS);
             self.progress.note(step, number, Some(&reason), Instant::now().into_std());
             last_error = Some(reason);
-            let pause = sleep(backoff(number));
+            let retry_delay = sleep(backoff(number));
             // A request that may have changed the server is retried even if the attempt is told to stop.
-            if action.changes_server { pause.await } else { self.unless_stopped(pause).await? }
+            if action.changes_server { retry_delay.await } else { self.unless_stopped(retry_delay).await? }
         }
     }
 
     /// Writes to the journal that the server is about to be changed, and checks that this attempt may still change
     /// it.
-    async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), AttemptStop> {
+    async fn record_intent(&self, step: Step, resume_from: Option<&Resume>) -> Result<(), AttemptStop> {
         let at_ms = (self.context.wall_ms)();
-        let material = match unfinished {
+        let material = match resume_from {
             Some(Resume::Configure(material)) => Some(material.expose()),
             Some(Resume::Restart { .. } | Resume::Undo) | None => None,
         };
@@ -475,13 +466,12 @@ impl Attempt {
             steps: self.progress.records(Instant::now().into_std(), at_ms),
             helper: self.progress.helper(),
         };
-        self.context.journal.intend(&self.identity, self.number, intent, material).await;
+        self.context.journal.record_intent(&self.identity, self.number, intent, material).await;
 
         // Check everything else after the write, because the disk may be slow.
-        // `commit` stores where the next attempt would resume, and returns false if this one was replaced.
-        let is_ours = self.resume.commitment().commit(unfinished.cloned());
+        let is_latest_attempt = self.resume.commitment().commit(resume_from.cloned());
         // A configured server is restarted even if the roster has replaced this attempt.
-        if step == Step::Configure && !is_ours {
+        if step == Step::Configure && !is_latest_attempt {
             return Err(AttemptStop::Replaced);
         }
 
@@ -491,7 +481,7 @@ impl Attempt {
             && let Some(claim) = &self.claim
             && !claim.confirm().await
         {
-            return Err(AttemptStop::NotOurs);
+            return Err(AttemptStop::ClaimLost);
         }
         self.check_authority()
     }
@@ -534,14 +524,14 @@ impl Attempt {
         };
 
         self.resume.note_reply();
-        if let Some(timer) = self.contact_timer.take() {
+        if let Some(timer) = self.first_reply_timer.take() {
             timer.abort();
             self.report(AttemptEvent::Answered);
         }
 
         match rpc::decode_reply(&payload).and_then(|reply| decode_output(&reply)) {
             Ok(output) => Ok(Ok(output)),
-            Err(error) => self.refused(action, &error).map(Err),
+            Err(error) => self.handle_error_reply(action, &error).map(Err),
         }
     }
 
@@ -550,7 +540,7 @@ impl Attempt {
     /// A server that says it is not in provisioning mode needs nothing from us, provided that this attempt is not
     /// committed, or that an earlier one has sent the restart (`may_be_gone`). Otherwise that reply is an ordinary
     /// refusal.
-    fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, AttemptStop> {
+    fn handle_error_reply(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, AttemptStop> {
         // Another provisioner holds Choria's own lock on the server.
         if error.is_lock_refusal() {
             return Err(AttemptOutcome::Busy.into());
@@ -577,8 +567,7 @@ impl Attempt {
     }
 }
 
-/// What the end of this attempt means for other instances: they leave the server alone (`Done`), wait because this
-/// instance will retry it (`Again`), or may claim it (`Untouched`).
+/// What the end of this attempt means for other instances.
 const fn claim_end(outcome: &AttemptOutcome) -> ClaimEnd {
     match outcome {
         AttemptOutcome::Provisioned

@@ -18,8 +18,7 @@ use crate::model::network::BrokerSettings;
 use crate::model::{AttemptOutcome, Step};
 use crate::servers::{PlannedChange, ServerCredential};
 
-/// Maximum length of the helper's `revision`, in characters.
-const MAX_REVISION: usize = 64;
+const MAX_REVISION_CHARS: usize = 64;
 /// A shorter wait for a slot is not shown as a step.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
@@ -43,7 +42,7 @@ impl Attempt {
         if current_digest != revision && !current_digest.is_empty() {
             revision = format!("{revision}+{current_digest}");
         }
-        let helper_revision = escape_bounded(&reply.revision, MAX_REVISION);
+        let helper_revision = escape_bounded(&reply.revision, MAX_REVISION_CHARS);
         if !helper_revision.is_empty() {
             revision = format!("{revision}+{helper_revision}");
         }
@@ -61,7 +60,6 @@ impl Attempt {
             return Err(AttemptOutcome::Deferred { message }.into());
         }
 
-        // What a renewal alters in the configuration. `None` unless the server is being renewed.
         change.diff = self.diff_of(reply, token);
         change.is_handover = self.is_handover(reply);
         change.snapshot = self.snapshot(reply, token, &credential).await;
@@ -105,12 +103,9 @@ impl Attempt {
 
         // The record recognizes the server's replies by the token that signs them.
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
-        // The name that the configuration gives the server, if any, and the broker network to which it leads.
         change.serves_as = reply.serves_as();
         change.placement = self.context.settings.replies.network.placement_of(reply);
-        // The facts of the server's previous provisioning, which are stored again if this attempt changes nothing.
         change.earlier_facts.clone_from(&self.server.earlier_facts);
-        // Whether this version of Choria can safely be sent an authorization check.
         change.accepts_checks = AuthorizationCheck::for_version(version).is_some();
         change.brokers = Some(BrokerSettings::of(reply).digest());
         change

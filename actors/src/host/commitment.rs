@@ -62,15 +62,15 @@ enum CommitmentState {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    progress: CommitmentState,
+struct CommitmentData {
+    state: CommitmentState,
     /// The roster has ended or replaced the attempt that holds this commitment.
     is_revoked: bool,
 }
 
-impl Shared {
+impl CommitmentData {
     const fn must_continue(&self) -> bool {
-        matches!(self.progress, CommitmentState::Resume(Resume::Configure(_) | Resume::Restart { .. }))
+        matches!(self.state, CommitmentState::Resume(Resume::Configure(_) | Resume::Restart { .. }))
     }
 }
 
@@ -79,7 +79,7 @@ impl Shared {
 /// The server's entry in the roster owns it, and lends it to the running attempt and to its claim, which keeps other
 /// instances off the server. The journal and the claim's key are written from it.
 #[derive(Debug, Clone, Default)]
-pub struct Commitment(Arc<Mutex<Shared>>);
+pub struct Commitment(Arc<Mutex<CommitmentData>>);
 
 impl Commitment {
     pub fn new(resume: Option<Resume>) -> Self {
@@ -88,14 +88,14 @@ impl Commitment {
         commitment
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, CommitmentData> {
         // Every change is one assignment, so a panic can't leave the state half changed.
         self.0.lock()
     }
 
     /// Where the next attempt continues. `None`: it starts with the first step.
     pub fn resume(&self) -> Option<Resume> {
-        match &self.lock().progress {
+        match &self.lock().state {
             CommitmentState::Resume(resume) => Some(resume.clone()),
             CommitmentState::Open | CommitmentState::Outdated => None,
         }
@@ -106,8 +106,8 @@ impl Commitment {
     /// This concerns the attempt that holds the commitment. Unlike `must_continue`, it is also true in the state
     /// `Outdated`, in which there is nothing for a next attempt to resume.
     pub(crate) fn is_made(&self) -> bool {
-        let shared = self.lock();
-        shared.must_continue() || matches!(shared.progress, CommitmentState::Outdated)
+        let data = self.lock();
+        data.must_continue() || matches!(data.state, CommitmentState::Outdated)
     }
 
     /// Whether the next attempt would only finish what an earlier one began.
@@ -117,7 +117,7 @@ impl Commitment {
 
     /// Replaces the point to resume from. With `None`, the server no longer counts as configured.
     pub fn set(&self, resume: Option<Resume>) {
-        self.lock().progress = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
+        self.lock().state = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
     }
 
     /// Records that the attempt is about to change its server, and where the next one continues if it is interrupted.
@@ -125,15 +125,15 @@ impl Commitment {
     ///
     /// `resume` is `None` for a request that leaves no point to resume from, such as that for a new key.
     pub fn commit(&self, resume: Option<Resume>) -> bool {
-        let shared = &mut *self.lock();
+        let data = &mut *self.lock();
         match resume {
-            Some(resume) => shared.progress = CommitmentState::Resume(resume),
+            Some(resume) => data.state = CommitmentState::Resume(resume),
             // The server may be configured already, and a request such as that for a new key invalidates that
             // configuration.
-            None if shared.must_continue() => shared.progress = CommitmentState::Outdated,
+            None if data.must_continue() => data.state = CommitmentState::Outdated,
             None => {}
         }
-        !shared.is_revoked
+        !data.is_revoked
     }
 
     /// Takes the commitment back from an attempt. Its later commits fail, and don't affect the next attempt.
@@ -146,27 +146,27 @@ impl Commitment {
     /// `forget` uses this. Under one lock, it checks that the attempt has not sent `configure`, and keeps it from doing
     /// so.
     pub(crate) fn revoke_unless_unfinished(&mut self) -> bool {
-        self.revoke_if(|shared| !shared.must_continue())
+        self.revoke_if(|data| !data.must_continue())
     }
 
-    fn revoke_if(&mut self, is_allowed: impl FnOnce(&Shared) -> bool) -> bool {
-        let mut shared = self.lock();
-        if !is_allowed(&shared) {
+    fn revoke_if(&mut self, is_allowed: impl FnOnce(&CommitmentData) -> bool) -> bool {
+        let mut data = self.lock();
+        if !is_allowed(&data) {
             return false;
         }
 
         // An attempt that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
         // attempt, while the point to resume from moves to the new commitment.
-        let old_attempt_state = match shared.progress {
+        let old_attempt_state = match data.state {
             CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,
             CommitmentState::Resume(_) | CommitmentState::Outdated => CommitmentState::Outdated,
         };
-        shared.is_revoked = true;
-        let resume = match std::mem::replace(&mut shared.progress, old_attempt_state) {
+        data.is_revoked = true;
+        let resume = match std::mem::replace(&mut data.state, old_attempt_state) {
             CommitmentState::Resume(resume) => Some(resume),
             CommitmentState::Open | CommitmentState::Outdated => None,
         };
-        drop(shared);
+        drop(data);
 
         // The old attempt keeps the revoked state, and the roster continues with a separate one.
         *self = Self::new(resume);

@@ -4,15 +4,6 @@
 //! that depends on the server: none gets a wrong value unless an operator has used `--force`, and one that we have
 //! reprovisioned gets no incomplete configuration either. `Attempt::provision` runs these checks before any credentials
 //! are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
-//!
-//! The checks in `settings` differ in what they reject:
-//!
-//! - `require_usable`: the server would certainly not come into service.
-//! - `require_usable_and_renewable`: the same, or the server could not be reprovisioned again.
-//! - `check_reply`: the configuration has a wrong value, or lacks a setting while `strict` is on. Other problems are
-//!   only logged.
-//! - `require_confirmable`: with `strict` and the canary rollout, the server would join none of the collectives in
-//!   which we look for it.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -40,15 +31,15 @@ impl Attempt {
         self.defer_if_unreachable(reply).await
     }
 
-    /// The server's renewal. If `reply` renames the server, it may also have been reprovisioned under that name.
-    pub(super) fn renewals(&self, reply: &HelperReply) -> Vec<RenewalStatus> {
+    /// Usually at most one. If `reply` renames the server, it may also have been reprovisioned under that name.
+    pub(super) fn renewal_statuses(&self, reply: &HelperReply) -> Vec<RenewalStatus> {
         let serves_as = reply.serves_as();
         self.context.tracker.store.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
     }
 
     /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
     fn unforced_departure(&self, reply: &HelperReply) -> Option<Departure> {
-        let renewal = self.renewals(reply).into_iter().find(|renewal| !renewal.is_forced)?;
+        let renewal = self.renewal_statuses(reply).into_iter().find(|renewal| !renewal.is_forced)?;
         self.context.tracker.forecaster.departure(&renewal.name, BrokerSettings::of(reply))
     }
 
@@ -67,12 +58,12 @@ impl Attempt {
     pub(super) fn check_reply(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         let settings = &self.context.settings;
         let now = (self.context.wall_ms)() / 1000;
-        let renewals = self.renewals(reply);
-        let own = renewals.iter().find(|renewal| renewal.name == self.identity);
+        let renewals = self.renewal_statuses(reply);
+        let own_renewal = renewals.iter().find(|renewal| renewal.name == self.identity);
 
         // Even without `strict`, a server gets no bad configuration if there is an alternative: it can be rolled
         // back, or this is its emergency renewal and it can wait in provisioning mode.
-        if let Some(renewal) = own
+        if let Some(renewal) = own_renewal
             && let Err(error) = settings.require_usable_and_renewable(reply, self.recipient(), now)
             && (self.waits_after_emergency_renewal(renewal) || self.has_rollback_snapshot())
         {
@@ -83,13 +74,12 @@ impl Attempt {
         settings.check_reply(reply, self.recipient(), is_forced, now)?;
         // For a reprovisioned server, the preflight check has covered the collectives, and `reprovision --force` may
         // have overruled it.
-        if own.is_some() { Ok(()) } else { settings.require_confirmable(reply) }
+        if own_renewal.is_some() { Ok(()) } else { settings.require_confirmable(reply) }
     }
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
     pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), AttemptStop> {
         let store = &self.context.tracker.store;
-        // `placement_of` finds the network by the configuration's brokers. `refusal_of` says why it is unreachable.
         if store.has_several_networks()
             && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
             && let Some(message) = store.refusal_of(&network).await
@@ -122,14 +112,14 @@ impl Attempt {
     fn waits_after_emergency_renewal(&self, renewal: &RenewalStatus) -> bool {
         let tracker = &self.context.tracker;
         let network = tracker.store.network_of(&self.identity);
-        // Our client identity in the server's network, which its policy has to allow.
-        let caller = self.context.settings.replies.network.named(network.as_ref()).client_identity();
+        let our_client_identity =
+            self.context.settings.replies.network.named(network.as_ref()).client_identity();
         let was_refusal_expected = || {
             tracker
                 .store
                 .snapshots()
                 .last_policy(&self.identity)
-                .is_some_and(|policy| policy.allows(&caller) == Some(false))
+                .is_some_and(|policy| policy.allows(&our_client_identity) == Some(false))
         };
 
         renewal.is_failure_foreseen && !renewal.is_forced && !was_refusal_expected()

@@ -40,13 +40,13 @@ impl Attempt {
         reply: Arc<HelperReply>,
         upgrades: bool,
     ) -> Result<IssuedConfiguration, AttemptStop> {
-        let has_own_roots = !reply.ca.is_empty();
+        let has_own_ca_bundle = !reply.ca.is_empty();
         let reply = self.with_certificate(reply, None).await?;
-        // If the response has its own CA bundle and we have signed the certificate (`is_certified`), the bundle may not
-        // trust our CA. The earlier checks of the configuration could not see that without the certificate.
-        if has_own_roots && self.server.is_certified && !upgrades {
+        // If the response has its own CA bundle and we have signed the certificate, the bundle may not trust our CA.
+        // The earlier checks of the configuration could not see that without the certificate.
+        if has_own_ca_bundle && self.server.is_certified && !upgrades {
             // Fails only for a reprovisioned server that this configuration would lock out.
-            self.reject_lockout(&reply, &self.renewals(&reply))?;
+            self.reject_lockout(&reply, &self.renewal_statuses(&reply))?;
         }
 
         let token = self.issue_token(&reply, None).await?;
@@ -57,15 +57,13 @@ impl Attempt {
         Ok(IssuedConfiguration { reply, token, key })
     }
 
-    /// Adds a certificate if the response has none and Quartermaster may sign one. `until` replaces the usual expiry
-    /// time, in Unix seconds.
+    /// Adds a certificate if the response has none and Quartermaster may sign one. `expires_at` replaces the usual
+    /// expiry time, in Unix seconds.
     pub(super) async fn with_certificate(
         &mut self,
         reply: Arc<HelperReply>,
-        until: Option<i64>,
+        expires_at: Option<i64>,
     ) -> Result<Arc<HelperReply>, AttemptStop> {
-        // False if the response has a certificate or a private key, or no configuration. Fails if this name may not get
-        // a certificate.
         let certifies = self.context.settings.certifies(&self.identity, &reply)?;
         let csr = match &self.server.csr {
             Some(request) if certifies => request.csr.clone(),
@@ -73,7 +71,7 @@ impl Attempt {
         };
 
         self.enter(Step::Certificate)?;
-        let issued = self.context.vault.sign_certificate(self.identity.clone(), csr, until);
+        let issued = self.context.vault.sign_certificate(self.identity.clone(), csr, expires_at);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
         let IssuedCertificate { certificate, ca } =
             issued.map_err(|error| AttemptError::Certificate(error.to_string()))?;
@@ -87,26 +85,27 @@ impl Attempt {
         Ok(Arc::new(reply))
     }
 
-    /// Signs the server's token. `None` if servers get no tokens. `until` is as for certificates.
+    /// Signs the server's token. `None` if servers get no tokens. `expires_at` replaces the usual expiry time, in Unix
+    /// seconds.
     pub(super) async fn issue_token(
         &mut self,
         reply: &HelperReply,
-        until: Option<i64>,
+        expires_at: Option<i64>,
     ) -> Result<Option<SecretString>, AttemptStop> {
         if !self.context.settings.features.ed25519 {
             return Ok(None);
         }
 
         self.enter(Step::ServerToken)?;
-        // `proven` is the server's public key, whose possession it has proven in `gen25519`.
-        let Some(ServerKey { proven, .. }) = self.server.key else {
+        let Some(ServerKey { verified_public_key, .. }) = self.server.key else {
             let reason = "the server has not proven possession of a key".to_owned();
             return Err(AttemptError::ServerToken(reason).into());
         };
 
         let HelperReply { server_claims, configuration, .. } = reply;
-        let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
-        let issued = self.context.vault.sign_token(order, until);
+        let order =
+            ServerTokenOrder::new(&self.identity, verified_public_key, server_claims.as_ref(), configuration);
+        let issued = self.context.vault.sign_token(order, expires_at);
         let issued =
             self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
         Ok(Some(issued.map_err(|error| AttemptError::ServerToken(chain(&error)))?))

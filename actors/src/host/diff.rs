@@ -26,8 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl Attempt {
     /// What the new configuration changes. `None` unless the server is being renewed.
     pub(super) fn diff_of(&self, reply: &HelperReply, token: Option<&str>) -> Option<ReplyDiff> {
-        // `SentParts` summarizes what a server is sent, including who has signed its token. Renewal compares it with
-        // the summary in the server's snapshot.
+        // Renewal compares these with the parts in the server's snapshot.
         let parts = || {
             let mut parts = SentParts::of(reply);
             parts.set_signer(token.and_then(Signer::of_token));
@@ -38,8 +37,8 @@ impl Attempt {
 
     /// Waits until the server may get this change, and fails if renewal refuses it.
     ///
-    /// Renewal only refuses in an emergency renewal that no operator has forced. `revision` identifies the rules or
-    /// helper and our settings. A refusal is reported as an unusable configuration.
+    /// Renewal only refuses in an emergency renewal that no operator has forced. A refusal is reported as an unusable
+    /// configuration.
     pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), AttemptStop> {
         let renewal = &self.context.tracker.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;

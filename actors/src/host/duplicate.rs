@@ -18,7 +18,6 @@ impl Attempt {
 
     /// Ends the attempt if a running server has the same name, unless the settings allow that.
     pub(super) async fn refuse_duplicate(&mut self, check: DuplicateCheck) -> Result<(), AttemptStop> {
-        // `unless_stopped` ends the wait with an error if the attempt is stopped or its claim expires.
         match self.unless_stopped(check.action()).await? {
             DuplicateAction::Provision => Ok(()),
             DuplicateAction::Wait => Err(AttemptError::Duplicate.into()),

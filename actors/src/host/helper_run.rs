@@ -18,8 +18,7 @@ use crate::canary::shutdown_limit::ShutdownRefusal;
 use crate::journal::ServerDetails;
 use crate::model::{AttemptError, AttemptOutcome, Step};
 
-/// Maximum length of the helper's message, in characters.
-pub(super) const MAX_MESSAGE: usize = 300;
+pub(super) const MAX_MESSAGE_CHARS: usize = 300;
 
 impl Attempt {
     /// Returns the helper's response, and the digest of the helper and our settings. Ends the attempt if the helper
@@ -28,7 +27,6 @@ impl Attempt {
     /// The digest names the revision in the canary rollout. It is taken before the helper runs, so that `take_slot`
     /// notices if the helper is replaced in the meantime.
     pub(super) async fn ask_helper(&mut self) -> Result<(Arc<HelperReply>, String), AttemptStop> {
-        // In this file, `inventory` is the server's reply to Choria's action of that name: its version and facts.
         if let Some(inventory) = &self.server.inventory {
             self.progress
                 .note_details(ServerDetails::reported(&inventory.version, (self.context.wall_ms)() / 1000));
@@ -42,8 +40,8 @@ impl Attempt {
 
     /// Shuts the server down because the helper asks for that. A later rollback must not overrule this decision.
     ///
-    /// A running server is deferred instead unless an operator has asked for that, and a new machine if too many were
-    /// shut down.
+    /// The server is deferred instead if we have reprovisioned it and no operator has allowed a shutdown, or if it is
+    /// new and the shutdown limit is reached.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
         let tracker = &self.context.tracker;
         let permission = match tracker.store.renewal_status(&self.identity) {
@@ -53,14 +51,16 @@ impl Attempt {
         };
         if let Err(why) = permission {
             let message = if reason.is_empty() { why.to_string() } else { format!("{why}: {reason}") };
-            return Err(AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
+            return Err(
+                AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE_CHARS) }.into()
+            );
         }
 
         self.context.tracker.store.forbid_rollback(&self.identity);
         self.shutdown(reason).await
     }
 
-    /// Runs the rules or the helper, unless `self.decision` has a response already.
+    /// Runs the rules or the helper, unless the attempt has a response already.
     ///
     /// An earlier attempt passes its response on if the server refused a request because another provisioner had
     /// locked it.
@@ -72,10 +72,8 @@ impl Attempt {
         self.enter(Step::Helper)?;
         let input = self.helper_input()?;
         let run = self.context.helper.run_on(self.identity.clone(), input);
-        // `wait_for_decision` gives up if the attempt is stopped, or the server is due for a rollback. In the answer,
-        // `run` describes the helper's process, for the attempt's history.
         let HelperAnswer { reply, run } =
-            self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
+            self.wait_for_helper(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
 
         let reply = match reply {
@@ -89,14 +87,16 @@ impl Attempt {
             self.context.tracker.withdraw_shutdown(&self.identity);
         }
         if wish == HelperWish::Defer {
-            return Err(AttemptOutcome::Deferred { message: escape_bounded(&reply.msg, MAX_MESSAGE) }.into());
+            return Err(
+                AttemptOutcome::Deferred { message: escape_bounded(&reply.msg, MAX_MESSAGE_CHARS) }.into()
+            );
         }
         self.reply = Some(Arc::clone(&reply));
         Ok(reply)
     }
 
     /// The error that ends the attempt because the rules or the helper have failed.
-    pub(super) fn helper_failed(&self, why: &str) -> AttemptStop {
+    pub(super) fn helper_failure(&self, why: &str) -> AttemptStop {
         AttemptError::helper(self.context.helper.is_rules(), why).into()
     }
 

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::LinkPort;
 use super::admission::has_attestation_file;
 use super::attempt::Attempt;
-use super::name_conflict::OTHERS_WITHIN;
+use super::name_conflict::OTHER_REPLIES_WITHIN;
 use crate::broker::{AgentCall, ConflictFlag};
 
 /// When the server is polled, counted from the `restart` request.
@@ -32,7 +32,7 @@ const RESTARTS_AFTER: Duration = Duration::from_secs(2);
 
 impl Attempt {
     /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
-    pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
+    pub(super) fn spawn_late_attestation_poll(&self, restart_sent_at: Instant) {
         let tracker = Arc::clone(&self.context.tracker);
         // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
@@ -43,50 +43,51 @@ impl Attempt {
             return;
         }
 
-        let Some(fresh) = self.fresh_key() else { return };
+        let Some(choria_key) = self.fresh_key() else { return };
         let Some(snapshot) = tracker.store.snapshots().sealed(&self.identity) else { return };
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
         actix::spawn(async move {
-            if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
+            if let Some(key) = poll_for_host_key(link.as_ref(), &host, &choria_key, restart_sent_at).await {
                 // This does nothing if the record has another snapshot by now.
                 tracker.store.snapshots().add_verified_key(&host, &snapshot, key);
             }
         });
     }
 
-    /// Whether the machine attests this host key, if it is asked for that one fact. This is for a machine whose facts
-    /// can't be read as a whole. The attempt has waited for those, so the attestation has had time to appear.
-    pub(super) async fn attests_alone(&self, key: &MachineKey) -> bool {
-        let Some(fresh) = self.fresh_key() else { return false };
+    /// Requests only the attestation, for a machine whose facts can't be read as a whole. The attempt has waited for
+    /// those, so the attestation has had time to appear.
+    pub(super) async fn ask_whether_attests(&self, key: &MachineKey) -> bool {
+        let Some(choria_key) = self.fresh_key() else { return false };
         let facts = fetch_attestation(self.context.link.as_ref(), &self.identity, &self.conflict).await;
         facts.is_some_and(|facts| {
-            facts.verify_all(&self.identity, &fresh).is_ok_and(|keys| keys.contains(key))
+            facts.verify_all(&self.identity, &choria_key).is_ok_and(|keys| keys.contains(key))
         })
     }
 }
 
-/// Polls for an attestation that signs `fresh`, the server's new key, and returns the host key that has signed it.
-async fn late_key(
+/// Returns the host key that has signed the server's new Choria key.
+async fn poll_for_host_key(
     link: &dyn LinkPort,
     host: &Identity,
-    fresh: &FreshKey,
-    told_to_restart: Instant,
+    choria_key: &FreshKey,
+    restart_sent_at: Instant,
 ) -> Option<MachineKey> {
-    let deadline = told_to_restart + RESTARTS_AFTER;
-    // The link raises this flag if one request gets two different replies, as from two machines with the same name.
+    let deadline = restart_sent_at + RESTARTS_AFTER;
     let conflict = ConflictFlag::new();
 
-    for look in POLL_TIMES {
-        sleep_until(told_to_restart + look).await;
-        let verified =
-            timeout_at(deadline, fetch_attestation(link, host, &conflict)).await.ok()??.verify(host, fresh);
+    for poll_time in POLL_TIMES {
+        sleep_until(restart_sent_at + poll_time).await;
+        let verified = timeout_at(deadline, fetch_attestation(link, host, &conflict))
+            .await
+            .ok()??
+            .verify(host, choria_key);
         match verified {
             Ok(key) => {
                 // Any machine can sign the server's public key with its own host key. So wait for the replies of other
                 // machines, and only accept an undisputed one.
-                sleep(OTHERS_WITHIN).await;
+                sleep(OTHER_REPLIES_WITHIN).await;
                 return (!conflict.is_raised()).then_some(key);
             }
             // The attestation is missing, or for an earlier key, so the next poll may find it.

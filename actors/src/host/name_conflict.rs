@@ -23,7 +23,7 @@ use crate::broker::{Addressee, AgentCall, ConflictFlag};
 use crate::model::{AttemptError, AttemptOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
 
 /// How long the other machines have for their replies after the first one.
-pub(super) const OTHERS_WITHIN: Duration = Duration::from_millis(500);
+pub(super) const OTHER_REPLIES_WITHIN: Duration = Duration::from_millis(500);
 
 impl Attempt {
     /// Returns true if the attempt has stopped because of another machine, and can start again without it.
@@ -31,12 +31,12 @@ impl Attempt {
         let Some(admissions) = self.context.tracker.store.admissions() else { return false };
         // Only a name's history gives a reason to prefer one machine. Either the name is bound to a host key, or it
         // is vacant: an operator has taken it from a machine, which may now compete with its replacement.
-        let is_claimed =
+        let has_history =
             admissions.binding(&self.identity).key.is_some() || admissions.is_vacant(&self.identity);
         // Nothing may have been changed yet, on the server or on other systems, and we only choose once.
-        let can_restart =
+        let can_start_over =
             !self.is_committed() && !self.steps.may_need_undo() && self.conflict.addressee().mark.is_none();
-        if !is_claimed || !can_restart {
+        if !has_history || !can_start_over {
             return false;
         }
 
@@ -46,7 +46,7 @@ impl Attempt {
             // A machine with an old provisioning.jwt ends the attempt with its first reply, possibly before another
             // machine has answered. Give that other reply the time to raise the flag.
             AttemptStop::Failed(AttemptError::Call { .. } | AttemptError::Token { .. }) => {
-                sleep(OTHERS_WITHIN).await;
+                sleep(OTHER_REPLIES_WITHIN).await;
             }
             _ => return false,
         }
@@ -72,19 +72,20 @@ impl Attempt {
     /// attestation whose keys are not barred by a removal.
     ///
     /// A machine's attestation appears in its facts some time after it has created its key. So this fetches the facts
-    /// of all machines (the action `inventory`) again and again, for up to `evidence_within`. `ask_all` paces the loop.
+    /// of all machines (the action `inventory`) again and again, for up to `evidence_within`. `call_all_machines` paces
+    /// the loop.
     async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
         let bound = admissions.binding(&self.identity).key;
-        self.ask_for_keys().await;
+        self.request_new_keys().await;
 
         let deadline = Instant::now() + admissions.settings.attestation_within;
         let replies = ConflictFlag::collecting();
-        let mut others = BTreeMap::new();
+        let mut candidates = BTreeMap::new();
         loop {
             let is_last = deadline <= Instant::now();
-            let first = self.ask_all(INVENTORY, "{}".to_owned().into(), &replies).await?;
+            let first_reply = self.call_all_machines(INVENTORY, "{}".to_owned().into(), &replies).await?;
 
-            for payload in std::iter::once(first).chain(replies.take_collected()) {
+            for payload in std::iter::once(first_reply).chain(replies.take_collected()) {
                 let Some(facts) = admission_facts(&payload) else { continue };
                 // The first host key that the attestation names. Nothing is verified here.
                 let Some((key, mark)) = facts.claim() else { continue };
@@ -96,50 +97,56 @@ impl Attempt {
                     return Some((bound.clone(), mark));
                 }
                 if !keys.iter().any(|key| admissions.is_barred(key)) {
-                    others.insert(key.to_string(), (key, mark));
+                    candidates.insert(key.to_string(), (key, mark));
                 }
             }
 
             if is_last {
-                return if others.len() == 1 { others.into_values().next() } else { None };
+                return if candidates.len() == 1 { candidates.into_values().next() } else { None };
             }
         }
     }
 
     /// Makes all machines create a key, because a new machine has no attestation until there is a key to sign. While
     /// the provisioning token is being rotated, each machine may expect either token.
-    async fn ask_for_keys(&self) {
+    async fn request_new_keys(&self) {
         let settings = &self.context.settings;
         if let Some(previous) = settings.previous() {
-            self.ask_for_keys_with(previous).await;
+            self.request_new_keys_with(previous).await;
         }
-        self.ask_for_keys_with(settings.token.expose_secret()).await;
+        self.request_new_keys_with(settings.token.expose_secret()).await;
     }
 
-    async fn ask_for_keys_with(&self, token: &str) {
+    async fn request_new_keys_with(&self, token: &str) {
         let token = token.into();
         let (action, input) = if self.context.settings.features.ed25519 {
             (GEN25519, Gen25519Input { token, nonce: self.nonce.as_str().into() }.to_json())
         } else {
             (GENCSR, CsrInput { token, cn: self.identity.as_str().into(), ..CsrInput::default() }.to_json())
         };
-        self.ask_all(action, input, &ConflictFlag::collecting()).await;
+        self.call_all_machines(action, input, &ConflictFlag::collecting()).await;
     }
 
-    /// Sends a request to all machines with this name. Returns the first reply, and collects the rest in `others`.
-    async fn ask_all(
+    /// Sends a request to all machines with this name. Returns the first reply, and collects the rest in
+    /// `other_replies`.
+    async fn call_all_machines(
         &self,
         action: RemoteAction,
         data: Zeroizing<String>,
-        others: &ConflictFlag,
+        other_replies: &ConflictFlag,
     ) -> Option<Vec<u8>> {
         let identity = self.identity.clone();
-        let call =
-            AgentCall { identity, agent: action.agent, action: action.name, data, conflict: others.clone() };
-        let first = self.context.link.call(call).await.ok()?;
+        let call = AgentCall {
+            identity,
+            agent: action.agent,
+            action: action.name,
+            data,
+            conflict: other_replies.clone(),
+        };
+        let first_reply = self.context.link.call(call).await.ok()?;
 
-        sleep(OTHERS_WITHIN).await;
-        Some(first)
+        sleep(OTHER_REPLIES_WITHIN).await;
+        Some(first_reply)
     }
 }
 

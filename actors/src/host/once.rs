@@ -10,7 +10,7 @@
 //! 1. `plan_once_steps` marks the steps of a new server as outstanding. An attempt that continues an interrupted one
 //!    uses `resume_once_steps`.
 //! 2. `run_due_steps` runs the steps, and skips those with `once` that are not due.
-//! 3. `share_step` copies each success and each undo to the record, whose part for these steps is `OnceSteps`.
+//! 3. `share_once_step` copies each success and each undo to the record, whose part for these steps is `OnceSteps`.
 //!
 //! Steps are stored in two more places, which only this instance has. The *ledger* has the provider calls and outputs
 //! of the provisioning that is under way, and the journal's *history* has the names of the steps that earlier attempts
@@ -28,8 +28,8 @@ use quartermaster_providers::steps::{
 use tokio::time::{Instant, sleep};
 
 use super::attempt::Attempt;
-use super::progress::{OUTSTANDING, STEP};
-use super::provider_steps::{IS_NEW, UNDO_TRIES};
+use super::progress::{OUTSTANDING_PREFIX, STEP_PREFIX};
+use super::provider_steps::{IS_NEW_SERVER, UNDO_TRIES};
 use super::{AttemptContext, Resume};
 use crate::journal::AttemptRecord;
 use crate::model::{AttemptResult, Step};
@@ -43,24 +43,23 @@ impl AttemptContext {
     ///
     /// The record lacks them if it is from an earlier release, or has lost its encrypted part. A ledger is ignored if
     /// its server had already been in service, or if its steps are being undone.
-    pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
+    pub(crate) fn copy_ledger_to_record(&self, host: &Identity, ledger: &Ledger) {
         let store = &self.tracker.store;
-        // `has_once_steps`: any configured step has `once`. The ledger's `scope` has the roots saved at its start.
-        if !store.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
+        if !store.has_once_steps() || !is_for_new_server(ledger.scope()) || ledger.undo_reason().is_some() {
             return;
         }
 
-        // Of a finished step's outputs, the record keeps those that other steps refer to (`referenced`).
-        let is_unknown = store.once_steps(host).is_none();
-        let referenced = self.settings.steps.referenced_outputs();
+        // Of a finished step's outputs, the record keeps those that other steps refer to.
+        let record_knows_no_steps = store.once_steps(host).is_none();
+        let referenced_outputs = self.settings.steps.referenced_outputs();
         store.change_once_steps(host, |once| {
             for entry in ledger.entries().iter().filter(|entry| store.runs_once(&entry.step)) {
                 if let EntryState::Done(outputs, _) = &entry.state {
-                    once.finish(&entry.step, outputs.as_ref(), &referenced);
+                    once.finish(&entry.step, outputs.as_ref(), &referenced_outputs);
                 }
             }
-            // The record knew no steps at all, so those after `configure` that are not done are still to run.
-            if is_unknown {
+            // The steps after `configure` that are not done are still to run.
+            if record_knows_no_steps {
                 self.mark_outstanding(once, &self.settings.steps.after);
             }
         });
@@ -73,19 +72,25 @@ impl AttemptContext {
     }
 
     /// Tells the other instances of a step that is done, or is about to be undone.
-    pub(super) async fn share_step(&self, host: &Identity, record: &LedgerRecord, stops: &StopCheck) {
+    pub(super) async fn share_once_step(
+        &self,
+        host: &Identity,
+        record: &LedgerRecord,
+        must_stop: &StopCheck,
+    ) {
         let store = &self.tracker.store;
         match record {
             LedgerRecord::Ok { step, outputs, .. } if store.runs_once(step) => {
-                let referenced = self.settings.steps.referenced_outputs();
-                store.change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced));
+                let referenced_outputs = self.settings.steps.referenced_outputs();
+                store
+                    .change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced_outputs));
                 // If this write fails, the record is written in the background.
                 let _ = store.write_record(host).await;
             }
             LedgerRecord::UndoSent { step, .. } if store.runs_once(step) => {
                 store.change_once_steps(host, |once| once.undo(step));
                 // Store this before the undo, or another instance could skip a step that is no longer in effect.
-                while store.write_record(host).await.is_err() && !stops() {
+                while store.write_record(host).await.is_err() && !must_stop() {
                     sleep(WRITE_AGAIN_AFTER).await;
                 }
             }
@@ -106,7 +111,7 @@ impl Attempt {
         // A record that has not been read yet is not missing. Each try waits for some seconds.
         while store.wait_until_read().await.is_err() && !self.stop.is_cancelled() {}
         if *resume != Resume::Undo {
-            self.context.note_ledger(&self.identity, &self.steps.log().ledger());
+            self.context.copy_ledger_to_record(&self.identity, &self.steps.log().ledger());
         }
     }
 
@@ -131,7 +136,7 @@ impl Attempt {
             for step in store.once_names().filter(|step| has_done(&history, step)) {
                 once.finish(step, None, &BTreeSet::new());
             }
-            if is_new(Some(roots)) {
+            if is_for_new_server(Some(roots)) {
                 context.mark_outstanding(once, &context.settings.steps.before);
                 context.mark_outstanding(once, &context.settings.steps.after);
             }
@@ -154,34 +159,34 @@ impl Attempt {
         }
 
         let once = store.once_steps(&self.identity).unwrap_or_default();
-        let is_new = is_new(Some(&roots));
+        let is_new_server = is_for_new_server(Some(&roots));
         // Set after an outstanding step has failed. The later steps with `once` are then skipped.
         let mut is_postponing = false;
 
         for spec in specs {
             let runs_once = store.runs_once(&spec.name);
             // A step is due if it is outstanding, or if the server is new and the step is not done.
-            if runs_once && (is_postponing || !once.is_due(&spec.name, is_new)) {
+            if runs_once && (is_postponing || !once.is_due(&spec.name, is_new_server)) {
                 continue;
             }
 
-            // `earlier` gives this step the stored outputs of `once` steps from earlier attempts. Only steps of the
-            // first provisioning see them: all steps of a new server, and outstanding ones. For others, they are null.
-            let visible = if is_new || runs_once { &once } else { &OnceSteps::default() };
-            let mut earlier = visible.earlier_run(store.once_names());
-            // `incomplete` lists the steps whose outputs the record has not kept in full, and reading a missing output
-            // is an error. That doesn't apply to steps that are in the ledger, which has all of their outputs.
+            // This step gets the stored outputs of `once` steps from earlier attempts. Only steps of the first
+            // provisioning see them: all steps of a new server, and outstanding ones. For others, they are null.
+            let visible_steps = if is_new_server || runs_once { &once } else { &OnceSteps::default() };
+            let mut earlier = visible_steps.earlier_run(store.once_names());
+            // Reading an output that the record has dropped is an error, unless the step is in the ledger, which has
+            // all of its outputs.
             earlier.incomplete.retain(|step, _| self.steps.log().look(|ledger| ledger.entry(step).is_none()));
             match continue_run(context, std::slice::from_ref(spec), roots.clone(), &earlier, UNDO_TRIES)
                 .await?
             {
                 StepsOutcome::AllDone => {
                     // A step that was skipped by its condition, or whose failure is ignored, is not outstanding any
-                    // more. `share_step` has already recorded one that succeeded.
+                    // more. `share_once_step` has already recorded one that succeeded.
                     store.change_once_steps(&self.identity, |once| once.waive(&spec.name));
                 }
                 StepsOutcome::Failed { step, error, .. }
-                    if runs_once && (!is_new || self.is_in_renewal()) =>
+                    if runs_once && (!is_new_server || self.is_in_renewal()) =>
                 {
                     tracing::warn!(host = %self.identity, "step {step} failed, and remains outstanding: {error}");
                     self.progress.note_outstanding(&step, &error, Instant::now().into_std());
@@ -194,7 +199,7 @@ impl Attempt {
     }
 
     /// After an undo the server starts over, also with the steps that have no undo of their own.
-    pub(super) fn note_undone(&self) {
+    pub(super) fn reset_once_steps(&self) {
         let ledger = self.steps.log().ledger();
         self.context.tracker.store.change_once_steps(&self.identity, |once| {
             for entry in ledger.entries() {
@@ -205,29 +210,29 @@ impl Attempt {
 }
 
 /// Whether the steps with these roots began for a server that had never been in service.
-fn is_new(roots: Option<&Members>) -> bool {
-    roots.and_then(|roots| roots.get(IS_NEW)) == Some(&Value::from(true))
+fn is_for_new_server(roots: Option<&Members>) -> bool {
+    roots.and_then(|roots| roots.get(IS_NEW_SERVER)) == Some(&Value::from(true))
 }
 
 /// Whether one of these attempts, oldest first, has got past the step, and no undo may have followed.
 ///
-/// An attempt lists each provider step that it has started with the prefix `STEP`. If the step failed and the attempt
-/// went on without it, the step is also listed with the prefix `OUTSTANDING`.
+/// An attempt lists each provider step that it has started with `STEP_PREFIX`. If the step failed and the attempt went
+/// on without it, the step is also listed with `OUTSTANDING_PREFIX`.
 fn has_done(history: &[AttemptRecord], step: &str) -> bool {
-    let has = |attempt: &AttemptRecord, name: &str| attempt.steps.iter().any(|run| run.step == name);
+    let lists_step = |attempt: &AttemptRecord, name: &str| attempt.steps.iter().any(|run| run.step == name);
     // An attempt is `Lost` if the instance, or a part of it, ended meanwhile. It may have undone steps.
-    let mut since_undo = history
-        .iter()
-        .rev()
-        .take_while(|attempt| !has(attempt, Step::Undo.name()) && attempt.ending != AttemptResult::Lost);
+    let mut since_undo = history.iter().rev().take_while(|attempt| {
+        !lists_step(attempt, Step::Undo.name()) && attempt.ending != AttemptResult::Lost
+    });
 
     since_undo.any(|attempt| {
-        let mut sent: Vec<_> = attempt.steps.iter().filter_map(|run| run.step.strip_prefix(STEP)).collect();
+        let mut sent: Vec<_> =
+            attempt.steps.iter().filter_map(|run| run.step.strip_prefix(STEP_PREFIX)).collect();
         let is_finished = matches!(attempt.ending, AttemptResult::Provisioned | AttemptResult::Serving);
         // The last step of an unfinished attempt may have failed.
         if !is_finished {
             sent.pop();
         }
-        sent.contains(&step) && !has(attempt, &format!("{OUTSTANDING}{step}"))
+        sent.contains(&step) && !lists_step(attempt, &format!("{OUTSTANDING_PREFIX}{step}"))
     })
 }

@@ -90,7 +90,7 @@ pub struct HelperAnswer {
     pub run: Option<HelperRecord>,
 }
 
-/// Why the helper returned no decision.
+/// Why the helper returned no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HelperFailure {
     /// The helper was not started, because this instance is paused.
@@ -101,7 +101,7 @@ pub enum HelperFailure {
 impl HelperFailure {
     pub(super) fn of(error: &HelperError, has_rules: bool) -> Self {
         let last_line = error.stderr().last().cloned();
-        let (what, output) = match error {
+        let (ending, output) = match error {
             HelperError::Paused { .. } => return Self::Paused,
             HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
             HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
@@ -114,7 +114,7 @@ impl HelperFailure {
             _ => return Self::Failed(AttemptError::helper(has_rules, &chain(error))),
         };
 
-        let details = HelperDetails { summary: format!("the helper {what}"), output };
+        let details = HelperDetails { summary: format!("the helper {ending}"), output };
         Self::Failed(AttemptError::helper_with(has_rules, &chain(error), details))
     }
 }
@@ -151,18 +151,20 @@ impl HelperPort for HelperHandle {
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer> {
         let handle = self.clone();
         Box::pin(async move {
-            answer_of(Self::run(&handle, RunHelper { identity, input }).await, handle.is_rules())
+            helper_answer(Self::run(&handle, RunHelper { identity, input }).await, handle.is_rules())
         })
     }
 
     fn run_on(&self, identity: Identity, input: HelperInput) -> Boxed<HelperAnswer> {
         let handle = self.clone();
-        Box::pin(async move { answer_of(Self::run_on(&handle, identity, input).await, handle.is_rules()) })
+        Box::pin(
+            async move { helper_answer(Self::run_on(&handle, identity, input).await, handle.is_rules()) },
+        )
     }
 }
 
 /// Converts the helper runner's result, and describes the run for the journal.
-fn answer_of(result: Result<HelperRun, FailedRun>, has_rules: bool) -> HelperAnswer {
+fn helper_answer(result: Result<HelperRun, FailedRun>, has_rules: bool) -> HelperAnswer {
     match result {
         Ok(run) => {
             let record = HelperRecord {
@@ -174,17 +176,17 @@ fn answer_of(result: Result<HelperRun, FailedRun>, has_rules: bool) -> HelperAns
             };
             HelperAnswer { reply: Ok(Box::new(run.reply)), run: Some(record) }
         }
-        Err(FailedRun { error, took }) => {
-            HelperAnswer { run: failed_run(&error, took), reply: Err(HelperFailure::of(&error, has_rules)) }
-        }
+        Err(FailedRun { error, took }) => HelperAnswer {
+            run: failed_run_record(&error, took),
+            reply: Err(HelperFailure::of(&error, has_rules)),
+        },
     }
 }
 
 /// Describes a failed helper run; `None` if no process was started.
-fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
+fn failed_run_record(error: &HelperError, took: Duration) -> Option<HelperRecord> {
     let (exit, ending) = match error {
         HelperError::Paused { .. } | HelperError::QueueFull { .. } | HelperError::Down => return None,
-        // A provider is a program that keeps running and answers calls, so there is no exit status.
         HelperError::Provider { source, .. } => match source.outcome {
             CallOutcome::NotSent => return None,
             CallOutcome::Failed => (None, format!("answered with the error {}", source.code())),

@@ -21,17 +21,15 @@ const MAX_STEPS: usize = 32;
 const MAX_PROVIDER_STEPS: usize = 160;
 /// Maximum number of failed provider steps whose explanation is kept. The latest ones count.
 const MAX_FAILED_STEPS: usize = 3;
-/// Prefixes of the names of provider steps and of their undo.
-pub(super) const STEP: &str = "steps.";
-pub(super) const UNDO: &str = "undo.";
+pub(super) const STEP_PREFIX: &str = "steps.";
+pub(super) const UNDO_PREFIX: &str = "undo.";
 /// The prefix of a step with `once` that the attempt has left outstanding.
-pub(super) const OUTSTANDING: &str = "owed.";
+pub(super) const OUTSTANDING_PREFIX: &str = "owed.";
 
 /// Progress of a step of the attempt, of a provider step, or of its undo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepProgress {
     pub name: Cow<'static, str>,
-    /// Number of tries.
     pub tries: u32,
     pub began: Instant,
     /// Duration of the step; `None` while it is running.
@@ -115,18 +113,17 @@ impl AttemptProgress {
     }
 
     /// Updates the progress of a provider step, or of its undo, from a new record in the server's ledger.
-    pub(crate) fn note_record(&self, record: &LedgerRecord, now: Instant) {
-        // A record that a call is sent starts a try (`ended` is false), and a result ends it.
-        let (prefix, step, ended, error) = match record {
-            LedgerRecord::Sent { step, .. } => (STEP, step, false, None),
-            LedgerRecord::Ok { step, .. } => (STEP, step, true, None),
-            LedgerRecord::Failed { step, error, .. } => (STEP, step, true, Some(error.as_str())),
-            LedgerRecord::UndoSent { step, .. } => (UNDO, step, false, None),
-            LedgerRecord::Undone { step, .. } => (UNDO, step, true, None),
-            LedgerRecord::UndoFailed { step, error, .. } => (UNDO, step, true, Some(error.as_str())),
+    pub(crate) fn note_ledger_record(&self, record: &LedgerRecord, now: Instant) {
+        let (prefix, step, has_ended, error) = match record {
+            LedgerRecord::Sent { step, .. } => (STEP_PREFIX, step, false, None),
+            LedgerRecord::Ok { step, .. } => (STEP_PREFIX, step, true, None),
+            LedgerRecord::Failed { step, error, .. } => (STEP_PREFIX, step, true, Some(error.as_str())),
+            LedgerRecord::UndoSent { step, .. } => (UNDO_PREFIX, step, false, None),
+            LedgerRecord::Undone { step, .. } => (UNDO_PREFIX, step, true, None),
+            LedgerRecord::UndoFailed { step, error, .. } => (UNDO_PREFIX, step, true, Some(error.as_str())),
             LedgerRecord::NotSent { step, index } => {
                 // Only the calls of an undo have an index.
-                let prefix = if index.is_some() { UNDO } else { STEP };
+                let prefix = if index.is_some() { UNDO_PREFIX } else { STEP_PREFIX };
                 (prefix, step, true, Some("stopped before it was sent"))
             }
             LedgerRecord::Began { .. }
@@ -139,7 +136,7 @@ impl AttemptProgress {
 
         let name = format!("{prefix}{step}");
         let update = |step: &mut StepProgress| {
-            if ended {
+            if has_ended {
                 step.end(error, now);
             } else {
                 step.start_try();
@@ -147,8 +144,8 @@ impl AttemptProgress {
         };
 
         let mut progress = self.lock();
-        if let Some(known) = progress.provider_steps.iter_mut().rev().find(|step| step.name == name) {
-            update(known);
+        if let Some(existing) = progress.provider_steps.iter_mut().rev().find(|step| step.name == name) {
+            update(existing);
         } else if progress.provider_steps.len() < MAX_PROVIDER_STEPS {
             let mut step = StepProgress::new(Cow::Owned(name), now);
             update(&mut step);
@@ -158,7 +155,7 @@ impl AttemptProgress {
 
     /// Ends a provider step whose answer is no longer awaited.
     pub(super) fn note_given_up(&self, step: &str, error: &str, now: Instant) {
-        let name = format!("{STEP}{step}");
+        let name = format!("{STEP_PREFIX}{step}");
         if let Some(running) = self.lock().provider_steps.iter_mut().rev().find(|step| step.name == name) {
             running.end(Some(error), now);
         }
@@ -166,7 +163,7 @@ impl AttemptProgress {
 
     /// Notes that the attempt continues without this step, which remains outstanding.
     pub(super) fn note_outstanding(&self, step: &str, error: &str, now: Instant) {
-        let mut outstanding = StepProgress::new(format!("{OUTSTANDING}{step}").into(), now);
+        let mut outstanding = StepProgress::new(format!("{OUTSTANDING_PREFIX}{step}").into(), now);
         outstanding.end(Some(error), now);
         self.lock().provider_steps.push(outstanding);
     }
@@ -198,7 +195,7 @@ impl AttemptProgress {
     }
 
     /// How the attempt would have ended without its renewal rollback. `None` if there was no rollback.
-    pub(crate) fn rollback(&self) -> Option<AttemptOutcome> {
+    pub(crate) fn rollback_cause(&self) -> Option<AttemptOutcome> {
         self.lock().rollback_cause.clone()
     }
 

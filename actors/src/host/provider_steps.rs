@@ -11,15 +11,6 @@
 //! An attempt whose leadership or claim has expired must do nothing more, not even undo, because another instance may
 //! be working on the server.
 //!
-//! These parts of `Attempt` decide between continuing and undoing:
-//!
-//! - `resume` says where the server's next attempt would continue. `awaits_restart` means that the server is configured
-//!   and its restart was not sent. `is_unfinished` means that the next attempt has to complete this one.
-//! - `has_claim_expired` means that our claim on the server may have expired. `has_lost_authority` is also true if this
-//!   instance's leadership has expired.
-//! - `self.steps` is this server's ledger and progress, `settings.steps` are the configured steps, and `context.steps`
-//!   are the providers that run them.
-//!
 //! The server's *inventory* is its reply to Choria's action of that name, with its facts. The operator's inventory only
 //! appears as `row`.
 
@@ -47,19 +38,17 @@ use crate::rules::interpret_step;
 
 /// Number of tries for each undo call in one attempt.
 pub(super) const UNDO_TRIES: u32 = 3;
-/// Maximum length of the list of steps that were not undone, in characters.
-const MAX_LEFT: usize = 300;
+const MAX_NOT_UNDONE_CHARS: usize = 300;
 /// Up to this many bytes, an attempt keeps all values of its server, so that an error can name those that exist.
-const KEPT_WHOLE: usize = 1 << 20;
+const MAX_UNPRUNED_ROOTS_BYTES: usize = 1 << 20;
 /// An inventory with up to this many bytes of JSON is saved whole for the steps after `configure`.
 const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
 /// The root that is true unless the server has been in service. The space in its name keeps steps from referring to it.
 ///
 /// It is saved with the other roots, so that `once.rs` knows whether the steps began for a new server.
-pub(super) const IS_NEW: &str = "new server";
+pub(super) const IS_NEW_SERVER: &str = "new server";
 
-/// Whether provider steps are being executed or undone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StepDirection {
     Forward,
@@ -81,36 +70,36 @@ impl Attempt {
 
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
-        let found = self.wait_for_decision(lookup).await?;
-        self.server.row = found.map_err(|error| self.helper_failed(&chain(&error)))?;
+        let found = self.wait_for_helper(lookup).await?;
+        self.server.row = found.map_err(|error| self.helper_failure(&chain(&error)))?;
         Ok(())
     }
 
-    /// Runs the provider steps before or after `configure`: `place` is `Step::Before` or `Step::After`.
-    pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), AttemptStop> {
+    /// `phase` is `Step::Before` or `Step::After`.
+    pub(super) async fn run_steps(&mut self, phase: Step) -> Result<(), AttemptStop> {
         if !self.context.settings.features.steps {
             return Ok(());
         }
 
-        self.enter(place)?;
+        self.enter(phase)?;
         // From here on, providers may do something that has to be undone if the attempt fails.
         self.steps.note_started();
         let steps = &self.context.settings.steps;
-        let specs = if place == Step::Before { &steps.before } else { &steps.after };
+        let specs = if phase == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
 
-        // The roots. An attempt that resumes after `configure` has fetched no facts, and uses the saved roots.
-        let known =
+        // An attempt that resumes after `configure` has fetched no facts, and uses the saved roots.
+        let roots =
             if self.server.inventory.is_some() { self.roots()? } else { self.resumed_roots().await? };
-        let Some(context) = self.step_context(StepDirection::Forward, self.secrets_of(&known)) else {
+        let Some(context) = self.step_context(StepDirection::Forward, self.secret_mask(&roots)) else {
             return Ok(());
         };
 
         // Once per attempt, before any request to a provider: save the values that the steps after `configure` need.
-        if place == Step::Before || !self.steps.has_run_id() {
+        if phase == Step::Before || !self.steps.has_run_id() {
             let random = hex::encode(rand::rng().random::<[u8; 4]>());
             let run = format!("{}.{}.{random}", self.identity, self.number);
-            let scope = Some(roots_to_save(&known, &self.context.settings.steps.after));
+            let scope = Some(roots_to_save(&roots, &self.context.settings.steps.after));
             let is_written = context.write(LedgerRecord::Began { run, scope }).await;
             // Only the server's latest attempt may write to the ledger.
             if !is_written {
@@ -118,16 +107,15 @@ impl Attempt {
             }
         }
 
-        if place == Step::Before {
-            // Steps with `once` run only one time for each server. Its record lists those that are outstanding.
-            self.plan_once_steps(&known);
+        if phase == Step::Before {
+            self.plan_once_steps(&roots);
         }
 
-        let run = self.run_due_steps(&context, &specs, known);
-        match self.wait_for_steps(place, run.instrument(info_span!("step", step = place.name()))).await? {
+        let run = self.run_due_steps(&context, &specs, roots);
+        match self.wait_for_steps(phase, run.instrument(info_span!("step", step = phase.name()))).await? {
             None => Err(AttemptStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
-            // Only the loss of leadership or claim stops the steps of a committed attempt; see `stops`.
+            // Only the loss of leadership or claim stops the steps of a committed attempt; see `stop_check`.
             Some(StepsOutcome::Stopped) if self.is_committed() => Err(AttemptError::AuthorityLost.into()),
             Some(StepsOutcome::Stopped) => Err(AttemptOutcome::Interrupted.into()),
             Some(StepsOutcome::Failed { step, error, unknown: false }) => {
@@ -144,7 +132,7 @@ impl Attempt {
     /// how the attempt ends, or `None` if a newer attempt has replaced it.
     pub(super) async fn undo_unless_done(&mut self, outcome: AttemptOutcome) -> Option<AttemptOutcome> {
         // A `gen25519` request that had timed out has reached the server after all, and replaced its key.
-        if self.key_is_replaced() {
+        if self.is_key_replaced() {
             // The server was configured with a token for the old key, so a restart alone is not enough in the next
             // attempt.
             self.resume.note_configuration_outdated();
@@ -153,27 +141,27 @@ impl Attempt {
         }
 
         // Without the claim, no later attempt continues this one. But the server may hold its configuration, so its
-        // steps are made final. If steps after `configure` are still to run (`has_unfinished_steps`), the ledger is
-        // left as it is.
+        // steps are made final. If steps after `configure` are still to run, the ledger is left as it is.
         if self.has_claim_expired()
             && self.resume.is_unfinished()
             && outcome.error().is_some()
             && !self.has_unfinished_steps()
         {
-            return self.keep_steps().await.then_some(outcome);
+            return self.make_steps_final().await.then_some(outcome);
         }
 
         // An attempt is unfinished if `configure` or the restart had no reply, or a step between them has failed. The
         // next one then goes on from there, so the steps stay in effect.
-        let continues = self.resume.is_unfinished() && outcome.error().is_some();
-        let needs_undo = self.steps.may_need_undo() && !continues && outcome != AttemptOutcome::Provisioned;
+        let next_attempt_continues = self.resume.is_unfinished() && outcome.error().is_some();
+        let needs_undo =
+            self.steps.may_need_undo() && !next_attempt_continues && outcome != AttemptOutcome::Provisioned;
         if !needs_undo || self.has_lost_authority() {
             return Some(outcome);
         }
 
         // A machine has been in service under this name, and may rely on what the steps have set up.
         if self.context.tracker.store.has_served(&self.identity) {
-            return self.keep_steps().await.then_some(outcome);
+            return self.make_steps_final().await.then_some(outcome);
         }
 
         self.progress.note(Step::Undo, 1, None, Instant::now().into_std());
@@ -192,9 +180,8 @@ impl Attempt {
             return Some(outcome);
         }
 
-        // `left` lists the steps that could not be undone.
         let left: Vec<String> = result.left.iter().map(ToString::to_string).collect();
-        let left = escape_bounded(&left.join("; "), MAX_LEFT);
+        let left = escape_bounded(&left.join("; "), MAX_NOT_UNDONE_CHARS);
         let error =
             AttemptError::NotUndone { first: outcome.message(), left, asks_operator: result.asks_operator };
         Some(AttemptOutcome::Failed(error))
@@ -202,7 +189,7 @@ impl Attempt {
 
     /// Makes the steps final, so that no later attempt undoes them. Returns false if a newer attempt has replaced this
     /// one.
-    pub(super) async fn keep_steps(&self) -> bool {
+    pub(super) async fn make_steps_final(&self) -> bool {
         let context = self.step_context(StepDirection::Undo, Mask::default());
         let Some(context) = context.filter(|_| !self.steps.log().look(Ledger::is_empty)) else { return true };
 
@@ -213,8 +200,8 @@ impl Attempt {
 
     /// Undoes the steps in the ledger. Returns `None` if a newer attempt has replaced this one.
     async fn undo(&self, why: &str) -> Option<UndoResult> {
-        let known = self.steps.saved_roots();
-        let Some(context) = self.step_context(StepDirection::Undo, self.secrets_of(&known)) else {
+        let roots = self.steps.saved_roots();
+        let Some(context) = self.step_context(StepDirection::Undo, self.secret_mask(&roots)) else {
             return Some(UndoResult { stopped: true, ..UndoResult::default() });
         };
 
@@ -224,7 +211,7 @@ impl Attempt {
             return Some(result);
         }
 
-        self.note_undone();
+        self.reset_once_steps();
         for left in &result.left {
             let asks_operator = left.asks_operator();
             self.context.recorder.undo_incomplete(self.identity.as_str(), &left.to_string(), asks_operator);
@@ -243,7 +230,7 @@ impl Attempt {
 
         let context = Arc::new(self.context.clone());
         let identity = self.identity.clone();
-        let stops = self.stops(direction);
+        let stops = self.stop_check(direction);
         let write: WriteRecord = Arc::new(move |record| {
             let context = Arc::clone(&context);
             let stops = Arc::clone(&stops);
@@ -251,7 +238,7 @@ impl Attempt {
             Box::pin(async move {
                 context.journal.commit_step(&identity, &record).await;
                 // For a step with `once`, this also updates the server's record, which other instances read.
-                context.share_step(&identity, &record, &stops).await;
+                context.share_once_step(&identity, &record, &stops).await;
             })
         });
 
@@ -259,7 +246,7 @@ impl Attempt {
         let host = self.identity.to_string();
         let progress = self.progress.clone();
         let on_record = Arc::new(move |record: &LedgerRecord, ledger: &Ledger| {
-            progress.note_record(record, Instant::now().into_std());
+            progress.note_ledger_record(record, Instant::now().into_std());
             recorder.step_recorded(&host, record, ledger);
         });
 
@@ -268,7 +255,7 @@ impl Attempt {
             log: self.steps.log().clone(),
             owner: self.number,
             write,
-            stops: self.stops(direction),
+            stops: self.stop_check(direction),
             told: on_record,
             mask: Arc::new(move |text: &str| mask.text(text)),
             wall_ms: self.context.wall_ms,
@@ -282,7 +269,7 @@ impl Attempt {
     /// - A pause only stops the steps before `configure`, and not even those of a reprovisioned server, which is out of
     ///   service.
     /// - A claim that was deleted or overwritten before its expiry (`!holds()`) stops the steps before `configure`.
-    fn stops(&self, direction: StepDirection) -> StopCheck {
+    fn stop_check(&self, direction: StepDirection) -> StopCheck {
         let run_state = self.context.run_state.clone();
         let claim = self.claim.clone();
         let stop = self.stop.clone();
@@ -307,7 +294,7 @@ impl Attempt {
     /// which an operator may have corrected since.
     async fn resumed_roots(&mut self) -> Result<Members, AttemptStop> {
         let mut roots = self.steps.saved_roots();
-        roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
+        roots.entry(IS_NEW_SERVER.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
 
         let inventory = roots.get("server").and_then(|server| server.get("inventory"));
         if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.refer_to("row")) {
@@ -322,7 +309,7 @@ impl Attempt {
 
     /// Hides the values of the helper's response, except for the server's name and the settings that operators may
     /// see.
-    fn secrets_of(&self, roots: &Members) -> Mask {
+    fn secret_mask(&self, roots: &Members) -> Mask {
         let mut helper = roots.get("helper").and_then(Value::as_object).cloned().unwrap_or_default();
         if let Some(Value::Object(settings)) = helper.get_mut("configuration") {
             settings.retain(|name, value| {
@@ -337,14 +324,17 @@ impl Attempt {
     /// The values that steps can refer to.
     fn roots(&self) -> Result<Members, AttemptError> {
         let mut roots = Members::from([("server".to_owned(), self.server_root()?)]);
-        if roots.values().any(|server| server.footprint() > KEPT_WHOLE) {
+        if roots.values().any(|server| server.footprint() > MAX_UNPRUNED_ROOTS_BYTES) {
             let steps = &self.context.settings.steps;
             // Keep only the values that the steps refer to.
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
         roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
-        roots.insert(IS_NEW.to_owned(), (!self.context.tracker.store.has_served(&self.identity)).into());
+        roots.insert(
+            IS_NEW_SERVER.to_owned(),
+            (!self.context.tracker.store.has_served(&self.identity)).into(),
+        );
         roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
             roots.insert("machine".to_owned(), machine.value());
@@ -352,7 +342,6 @@ impl Attempt {
         Ok(roots)
     }
 
-    /// The root `server`: what the server has reported, such as its name and its facts.
     fn server_root(&self) -> Result<Value, AttemptError> {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
         let steps = &self.context.settings.steps;
@@ -363,9 +352,9 @@ impl Attempt {
         let input = self.server_input(String::new())?;
         let inventory = inventory.unwrap_or_default();
         // Small facts are included whole, so that `roots_to_save` can keep them for a step that is corrected later.
-        let is_saved = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;
+        let saves_whole_inventory = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;
         // The empty path selects all of `server`. Otherwise, the facts are only included if a step reads them.
-        if is_saved && let Ok(whole) = input.server_value(inventory, [[].as_slice()]) {
+        if saves_whole_inventory && let Ok(whole) = input.server_value(inventory, [[].as_slice()]) {
             return Ok(whole);
         }
 
@@ -399,7 +388,7 @@ impl SiteSteps {
 /// large facts.
 fn roots_to_save(roots: &Members, after: &[StepSpec]) -> Members {
     let needed = pruned(roots, references(after));
-    if after.is_empty() || roots.values().map(Value::footprint).sum::<usize>() > KEPT_WHOLE {
+    if after.is_empty() || roots.values().map(Value::footprint).sum::<usize>() > MAX_UNPRUNED_ROOTS_BYTES {
         return needed;
     }
 

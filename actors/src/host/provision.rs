@@ -5,20 +5,8 @@
 //! attempt or the next one. `resume.rs` decides whether an attempt starts here or finishes an earlier one, and
 //! `rollback_gate.rs` whether a failure leads to a rollback.
 //!
-//! Each step is a method in another file of `host`. It returns an `AttemptStop` to end the attempt early, which need not
-//! be a failure. The less obvious steps work as follows:
-//!
-//! - `start_duplicate_check` looks in the background for a running server with the same name. `refuse_duplicate` waits
-//!   for the result, and ends the attempt if there is one, unless the settings allow duplicates.
-//! - `inventory` is Choria's action that returns the facts. A host key attestation is one of the facts and signs the
-//!   server's new key, so it is fetched after `gen25519` and `gencsr` have created that key.
-//! - A server may only be rolled back after the checks of its provisioning.jwt, key, admission and name. If the facts
-//!   can't be fetched and the server has a configuration to roll back to, `postpone_for_rollback` therefore holds the
-//!   failure back, and `allow_rollback` returns it after those checks.
-//! - `decision` is the response of the rules or the helper. `digest` identifies the rules or helper and our settings
-//!   from before they ran, and selects the revision in whose canary rollout the server takes a slot.
-//! - `defer_if_unreachable` keeps the server in provisioning mode if we can't reach the broker network to which its
-//!   configuration sends it. `material` builds the input of `configure`.
+//! Each step is a method in another file of `host`. It returns an `AttemptStop` to end the attempt early, which need
+//! not be a failure.
 
 use super::attempt::{Attempt, AttemptStop};
 use super::configuration::HelperWish;
@@ -76,8 +64,6 @@ impl Attempt {
             self.run_steps(Step::After).await?;
 
             // The server may have restarted by itself while one of the steps kept failing, and then needs no restart.
-            // `may_need_undo` is true once providers have been called, and `served_for` is set if the server's record
-            // says that it has come into service.
             if self.steps.may_need_undo() && self.context.tracker.store.served_for(&self.identity).is_some() {
                 return Ok(AttemptOutcome::AlreadyServing);
             }

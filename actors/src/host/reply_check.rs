@@ -9,14 +9,6 @@
 //!
 //! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
 //! reprovision the server again.
-//!
-//! The checks are methods of `AttemptSettings`, whose field `replies` is the `ReplyCheck`:
-//!
-//! - `check_reply` runs when an attempt gets a configuration. Only this check logs, and remembers servers.
-//! - `require_usable` ignores `strict`. It guards a rollback, and a server that was reprovisioned without `--force`.
-//! - `require_usable_and_renewable` adds the requirement for renewal. The preflight check uses it, and so does a
-//!   renewal that can be rolled back or can wait in provisioning mode instead.
-//! - `require_confirmable` is a further check for servers that are not being renewed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,11 +41,11 @@ pub struct ReplyCheck {
     /// `strict`.
     is_strict: bool,
     /// `renewal.enabled`.
-    renews: bool,
+    is_renewal_enabled: bool,
     /// `staging.enabled`.
     has_canary: bool,
     /// Servers whose last reply was accepted in spite of a problem.
-    unusable: Mutex<BTreeMap<Identity, UnusableReply>>,
+    accepted_unusable: Mutex<BTreeMap<Identity, UnusableReply>>,
 }
 
 #[derive(Debug)]
@@ -65,13 +57,19 @@ struct UnusableReply {
 
 impl ReplyCheck {
     pub fn new(network: Arc<KnownNetwork>, is_strict: bool) -> Self {
-        Self { network, is_strict, renews: false, has_canary: false, unusable: Mutex::default() }
+        Self {
+            network,
+            is_strict,
+            is_renewal_enabled: false,
+            has_canary: false,
+            accepted_unusable: Mutex::default(),
+        }
     }
 
     /// With renewal, the check also looks for reasons why the server could not be reprovisioned.
     #[must_use]
     pub const fn with_renewal(mut self, is_enabled: bool) -> Self {
-        self.renews = is_enabled;
+        self.is_renewal_enabled = is_enabled;
         self
     }
 
@@ -86,16 +84,17 @@ impl ReplyCheck {
     /// The warning about the latest unusable configuration that was accepted, for `status`. The attempt may have
     /// ended before it sent that configuration. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
-        let mut unusable = self.unusable.lock();
-        unusable.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED_SECONDS);
+        let mut accepted_unusable = self.accepted_unusable.lock();
+        accepted_unusable.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED_SECONDS);
 
-        let (name, UnusableReply { problem, .. }) = unusable.iter().max_by_key(|(_, reply)| reply.at)?;
-        let others = match unusable.len() {
+        let (name, UnusableReply { problem, .. }) =
+            accepted_unusable.iter().max_by_key(|(_, reply)| reply.at)?;
+        let total_note = match accepted_unusable.len() {
             1 => String::new(),
             count => format!(" ({count} servers in total)"),
         };
         Some(format!(
-            "the configuration for {name} will probably keep it out of service{others}: {problem}. Correct \
+            "the configuration for {name} will probably keep it out of service{total_note}: {problem}. Correct \
              the rules or the helper"
         ))
     }
@@ -141,8 +140,8 @@ impl AttemptSettings {
 
     /// Fails if the server would certainly not come into service with this configuration.
     ///
-    /// A rollback needs no check of renewal, because the server has just accepted a reprovision request with its
-    /// previous configuration.
+    /// This ignores `strict`. A rollback needs no check of renewal, because the server has just accepted a reprovision
+    /// request with its previous configuration.
     pub(super) fn require_usable(
         &self,
         reply: &HelperReply,
@@ -159,7 +158,7 @@ impl AttemptSettings {
 
     /// Why we could not reprovision a server with this configuration. Always `None` while renewal is disabled.
     fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
-        self.replies.renews.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
+        self.replies.is_renewal_enabled.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
     }
 
     /// With `strict` and the canary rollout, fails if the server could never be confirmed, because it would be in
@@ -170,8 +169,8 @@ impl AttemptSettings {
         problem.map_or(Ok(()), |problem| Err(AttemptError::UnusableConfiguration(problem)))
     }
 
-    /// Fails if the configuration is unusable, or with `strict` if it is incomplete. Other problems are warnings, and so
-    /// are all if the server's reprovisioning `is_forced`.
+    /// Fails if the configuration is unusable, or with `strict` if it is incomplete. Other problems are only logged and
+    /// remembered for `status`, and so are all problems after `reprovision --force`.
     pub(super) fn check_reply(
         &self,
         reply: &HelperReply,
@@ -187,10 +186,10 @@ impl AttemptSettings {
             tracing::warn!(host = %server.identity, "{problem}");
         }
 
-        let mut unusable = self.replies.unusable.lock();
+        let mut accepted_unusable = self.replies.accepted_unusable.lock();
         match usability {
             Usability::Usable | Usability::Doubtful(_) => {
-                unusable.remove(server.identity);
+                accepted_unusable.remove(server.identity);
             }
             Usability::Unusable(problem) if !is_forced => {
                 return Err(AttemptError::UnusableConfiguration(problem));
@@ -201,10 +200,10 @@ impl AttemptSettings {
             Usability::Unusable(problem) | Usability::Incomplete(problem) => {
                 tracing::warn!(host = %server.identity, "the server will probably not come into service with this \
                     configuration: {problem}");
-                if unusable.len() >= MAX_REMEMBERED {
-                    unusable.pop_first();
+                if accepted_unusable.len() >= MAX_REMEMBERED {
+                    accepted_unusable.pop_first();
                 }
-                unusable.insert(server.identity.clone(), UnusableReply { at: now, problem });
+                accepted_unusable.insert(server.identity.clone(), UnusableReply { at: now, problem });
             }
         }
         Ok(())
@@ -243,19 +242,20 @@ impl AttemptSettings {
         // - `joins_network`: the reply names our brokers. Only then must it fit our CA or issuer.
         // - `provisions_by_default`: provisioning.jwt has the claim `chpd`, with which a server stays in provisioning
         //   mode unless its configuration forbids that.
-        let certain = ServerCertainties {
+        let certainties = ServerCertainties {
             joins_network: destination.is_destination_of(reply),
             provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
             has_no_other_settings: true,
         };
-        let problem_given =
-            |certain| judge_reply_given(reply, &target, &network, certain, now).errors.into_iter().next();
+        let problem_given = |certainties| {
+            judge_reply_given(reply, &target, &network, certainties, now).errors.into_iter().next()
+        };
 
         // A problem that only appears when both assumptions are taken as true is a doubt.
-        Ok(match problem_given(certain) {
-            Some(problem) => problem_given(ServerCertainties { has_no_other_settings: false, ..certain })
+        Ok(match problem_given(certainties) {
+            Some(problem) => problem_given(ServerCertainties { has_no_other_settings: false, ..certainties })
                 .map_or(Usability::Incomplete(problem), Usability::Unusable),
-            None if certain == ServerCertainties::ALL => Usability::Usable,
+            None if certainties == ServerCertainties::ALL => Usability::Usable,
             None => problem_given(ServerCertainties::ALL).map_or(Usability::Usable, Usability::Doubtful),
         })
     }

@@ -3,9 +3,6 @@
 //! `provision.rs` gives their order. Each function builds the input, sends it through `Attempt::call`, which retries
 //! and writes the journal, and checks the reply before storing anything from it.
 //!
-//! The last argument of `call` and `call_with_token` says where the next attempt resumes if this one is interrupted
-//! after the request was sent.
-//!
 //! Two secrets have similar names. *provisioning.jwt* is a signed file on the server, whose claims we verify. The
 //! *provisioning token* is a shared secret within that file, which the server expects in our requests. `Attempt::token`
 //! returns the one to send. While that token is being rotated, `call_with_token` tries both the previous and the new
@@ -25,7 +22,7 @@ use zeroize::Zeroizing;
 
 use super::attempt::{Attempt, AttemptStop};
 use super::configuration::restart_request;
-use super::helper_run::MAX_MESSAGE;
+use super::helper_run::MAX_MESSAGE_CHARS;
 use super::server_data::ServerKey;
 use super::{Material, Resume};
 use crate::journal::ServerDetails;
@@ -50,7 +47,6 @@ impl Attempt {
         let verified =
             self.context.vault.verify_token(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(AttemptStop::from)?;
-        // With `jwt_verify_token`, the file must also contain one of our provisioning tokens.
         self.check_token(&claims)?;
 
         // `chpd` says that the server enters provisioning mode by default.
@@ -74,14 +70,17 @@ impl Attempt {
             Gen25519Input { token: attempt.token().into(), nonce: nonce.as_str().into() }.to_json()
         };
         let mut reply: Gen25519Reply = self.call_with_token(GEN25519, input, None).await?;
-        let proven = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
+        let verified_public_key = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
             .map_err(|error| AttemptError::KeyProof(error.to_string()))?;
 
         // The signature check ignores case; pass the lowercase form to the helper.
         reply.public_key.make_ascii_lowercase();
         reply.signature.make_ascii_lowercase();
-        // `late` counts the replies to `gen25519` that arrived after their timeout; see `key_is_replaced`.
-        self.server.key = Some(ServerKey { reply, proven, late: self.conflict.late(GEN25519.name) });
+        self.server.key = Some(ServerKey {
+            reply,
+            verified_public_key,
+            late_replies_at_creation: self.conflict.late(GEN25519.name),
+        });
         Ok(())
     }
 
@@ -89,11 +88,15 @@ impl Attempt {
     ///
     /// Each `gen25519` request replaces the key, and a request that timed out can still reach the server, for example
     /// when a suspended broker resumes.
-    pub(super) fn key_is_replaced(&self) -> bool {
-        self.server.key.as_ref().is_some_and(|key| self.conflict.late(GEN25519.name) > key.late)
+    pub(super) fn is_key_replaced(&self) -> bool {
+        self.server
+            .key
+            .as_ref()
+            .is_some_and(|key| self.conflict.late(GEN25519.name) > key.late_replies_at_creation)
     }
 
-    /// Fetches the server's facts and version, for a deployment that has no use for host key attestation.
+    /// Fetches the server's facts and version with Choria's action `inventory`, for a deployment that has no use for
+    /// host key attestation.
     pub(super) async fn inventory(&mut self) -> Result<(), AttemptStop> {
         self.inventory_with_attestation().await.map(drop)
     }
@@ -102,8 +105,7 @@ impl Attempt {
     /// invitation, which only admission may see.
     pub(super) async fn inventory_with_attestation(&mut self) -> Result<AdmissionFacts, AttemptStop> {
         let reply = self.call::<InventoryReply>(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await;
-        // Whether the server has answered an earlier request of this attempt. If so, silence may be due to the size of
-        // its facts.
+        // If the server has answered an earlier request, silence may be due to the size of its facts.
         let has_answered =
             self.server.claims.is_some() || self.server.key.is_some() || self.server.csr.is_some();
         let mut reply = reply.map_err(|stop| if has_answered { add_payload_hint(stop) } else { stop })?;
@@ -125,7 +127,6 @@ impl Attempt {
         };
         let reply: CsrReply = self.call_with_token(GENCSR, input, None).await?;
 
-        // `fresh` is the request's key, in the form in which a host key attestation signs it.
         let CheckedCsr { csr, public_key, fresh, .. } =
             self.context.settings.check_csr(&self.identity, &reply.csr)?;
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
@@ -140,7 +141,7 @@ impl Attempt {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it
             // again.
             Ok(_) | Err(AttemptStop::Failed(AttemptError::Call { kind: CallFailure::NoReply, .. })) => {
-                Ok(AttemptOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
+                Ok(AttemptOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE_CHARS) })
             }
             Err(stop) => Err(stop),
         }
@@ -152,7 +153,7 @@ impl Attempt {
     /// attempt sends the same material again.
     pub(super) async fn configure(&mut self, material: Material) -> Result<(), AttemptStop> {
         // The machine may have lost its name since it was admitted, and must then get no configuration.
-        self.check_name_is_kept().await?;
+        self.require_name_not_lost().await?;
 
         let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
             let reason = format!(
@@ -164,7 +165,6 @@ impl Attempt {
 
         let request =
             |attempt: &Self| ConfigureInput { token: attempt.token().into(), ..input.clone() }.to_json();
-        // What operators see of this configuration.
         let sent = ServerDetails::sent(&input);
         self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
             .await?;
@@ -173,7 +173,7 @@ impl Attempt {
         let sent_at = Some((self.context.wall_ms)() / 1000);
         self.progress.note_details(ServerDetails { sent_at, sent, ..reported });
 
-        if self.key_is_replaced() {
+        if self.is_key_replaced() {
             // The configuration contains a token for a key that the server no longer has.
             return Err(AttemptStop::KeyReplaced);
         }
@@ -184,7 +184,7 @@ impl Attempt {
     /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier attempt may have sent the
     /// restart already.
     pub(super) async fn restart(&mut self, sent_before: bool) -> Result<AttemptOutcome, AttemptStop> {
-        let told_to_restart = Instant::now();
+        let restart_sent_at = Instant::now();
         let input = |attempt: &Self| restart_request(attempt.token()).to_json();
         self.context.tracker.fleet_scan.expect_restart(&self.identity);
 
@@ -195,7 +195,7 @@ impl Attempt {
         {
             Ok(_) | Err(AttemptStop::End(AttemptOutcome::AlreadyServing)) => {
                 // In the background: a new machine may attest its host key in the seconds before it restarts.
-                self.look_for_late_attestation(told_to_restart);
+                self.spawn_late_attestation_poll(restart_sent_at);
                 Ok(AttemptOutcome::Provisioned)
             }
             Err(stop) => Err(stop),

@@ -19,7 +19,7 @@ use crate::servers::PlannedChange;
 use crate::snapshot::SealedSnapshot;
 
 /// The script for rescues does nothing on a server without this setting.
-const STATUS_FILE: &str = "plugin.choria.status_file_path";
+const STATUS_FILE_SETTING: &str = "plugin.choria.status_file_path";
 
 impl Attempt {
     /// Adds a rescue, if there was one, to the planned change. Fails the attempt if the configuration would only lock
@@ -29,24 +29,24 @@ impl Attempt {
         reply: &HelperReply,
         change: &mut PlannedChange,
     ) -> Result<(), AttemptError> {
-        if !reply.configuration.contains_key(STATUS_FILE) {
+        if !reply.configuration.contains_key(STATUS_FILE_SETTING) {
             return Ok(());
         }
 
         let tracker = &self.context.tracker;
         // The preflight checker has the keys that decrypt snapshots.
-        let open = |sealed: &SealedSnapshot| {
+        let decrypt = |sealed: &SealedSnapshot| {
             tracker.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
-        let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
+        let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (decrypt(old), decrypt(new)) {
             (Some(old), Some(new)) => old.sent != new.sent,
             // A configuration only counts as corrected if both snapshots can be read.
             _ => false,
         };
 
-        let examined = tracker.canary.check_for_rescue(&self.identity, change, differs);
+        let rescue = tracker.canary.check_for_rescue(&self.identity, change, differs);
         change.rescue =
-            examined.map_err(|withheld| AttemptError::UnusableConfiguration(withheld.to_string()))?;
+            rescue.map_err(|withheld| AttemptError::UnusableConfiguration(withheld.to_string()))?;
         Ok(())
     }
 }

@@ -75,11 +75,10 @@ impl Attempt {
         resume: Option<Resume>,
     ) -> Result<AttemptOutcome, AttemptStop> {
         let resume = self.start_over_if_in_renewal(resume).await?;
-        // This is set if an earlier process sent a provider step and got no result, and the server has a rollback
-        // target. Undoing such a step may need an operator, so a rollback is tried instead.
+        // Undoing a step without a result may need an operator, so a rollback is tried instead.
         let interrupted_step = self.interrupted_step();
         match resume {
-            Some(Resume::Undo) if interrupted_step.is_none() => Ok(self.only_undo()),
+            Some(Resume::Undo) if interrupted_step.is_none() => Ok(self.prepare_undo_only()),
             None | Some(Resume::Undo) => self.provision_or_roll_back(interrupted_step).await,
             Some(Resume::Configure(material)) => {
                 self.configure(material).await?;
@@ -109,7 +108,6 @@ impl Attempt {
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, AttemptStop> {
         if let Some(resume) = &resume {
-            // Copies what the ledger knows about steps with `once` to the server's record.
             self.resume_once_steps(resume).await;
         }
         if resume.is_none() || !self.has_unfinished_steps() || !self.is_in_renewal() {
@@ -128,16 +126,16 @@ impl Attempt {
 
         // Make the steps so far final, so that starting over does not undo what the server may rely on. This only fails
         // if a newer attempt has replaced this one.
-        if !self.keep_steps().await {
+        if !self.make_steps_final().await {
             return Err(AttemptStop::Replaced);
         }
         self.resume.commitment().set(None);
-        self.steps.note_kept();
+        self.steps.note_made_final();
         Ok(None)
     }
 
     /// Only undoes what an earlier attempt left behind. `undo_unless_done` does the work when this attempt ends.
-    fn only_undo(&mut self) -> AttemptOutcome {
+    fn prepare_undo_only(&mut self) -> AttemptOutcome {
         self.steps.note_started();
         // Without its leadership or claim, this instance must not undo anything: another one may have the server.
         if self.has_lost_authority() { AttemptOutcome::Interrupted } else { AttemptOutcome::Undone }

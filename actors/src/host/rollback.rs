@@ -33,9 +33,9 @@ use crate::vault::KnownNetwork;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum RollbackRefusal {
     #[error("no previous configuration is stored for the server")]
-    NoReply,
+    NoStoredConfiguration,
     #[error("the stored configuration predates a restore from backup, and may be out of date")]
-    Restored,
+    PredatesRestore,
     #[error("the server's credentials have expired")]
     Expired,
     #[error("the stored configuration is for a different identity")]
@@ -60,7 +60,7 @@ enum RollbackRefusal {
 #[derive(Clone, Copy)]
 struct ReturnedMachine<'a> {
     name: &'a Identity,
-    /// The name under which the server was reprovisioned, and its snapshot encrypted. It can differ from `name`,
+    /// The name under which the server was reprovisioned and its snapshot was encrypted. It can differ from `name`,
     /// because a configuration may rename its server with the setting `identity`.
     reprovisioned_as: &'a Identity,
     /// All host keys that the machine has attested in this attempt.
@@ -72,51 +72,56 @@ struct ReturnedMachine<'a> {
     /// Why the machine must attest the server's earlier host key. `None` if the machine can't have caused the failure.
     attestation_need: Option<AttestationNeed>,
     /// When the records were last restored from a backup. An older snapshot may be out of date.
-    restored: UnixSeconds,
+    backup_restored_at: UnixSeconds,
     now: UnixSeconds,
 }
 
 impl ReturnedMachine<'_> {
-    /// Why this machine may not get the configuration in the snapshot `last`. `None` if it may.
-    fn refusal(self, last: &ServerSnapshot, network: &KnownNetwork) -> Option<RollbackRefusal> {
-        // `kept` is the stored response of the rules or helper, without its credentials.
-        let Some(kept) = &last.reply else { return Some(RollbackRefusal::NoReply) };
-        let reply = kept.reply();
-        let earlier = last.input.machine.as_ref();
+    /// Why this machine may not get the configuration in the snapshot. `None` if it may.
+    fn refusal(self, snapshot: &ServerSnapshot, network: &KnownNetwork) -> Option<RollbackRefusal> {
+        let Some(stored_config) = &snapshot.reply else {
+            return Some(RollbackRefusal::NoStoredConfiguration);
+        };
+        let reply = stored_config.reply();
+        let earlier_machine = snapshot.input.machine.as_ref();
 
-        let has_its_labels = self.machine.zip(earlier).is_some_and(|(now, then)| now.labels == then.labels);
-        let earlier_key = earlier.and_then(|machine| machine.key.as_ref());
+        let has_same_labels =
+            self.machine.zip(earlier_machine).is_some_and(|(now, then)| now.labels == then.labels);
+        let earlier_key = earlier_machine.and_then(|machine| machine.key.as_ref());
         let is_attested = earlier_key.is_some_and(|key| self.host_keys.contains(key));
         // Only two attestations with different keys show that this is another machine.
         let may_be_same_machine = is_attested || earlier_key.is_none() || self.host_keys.is_empty();
-        let has_its_name =
+        let has_same_name =
             self.name == self.reprovisioned_as || reply.serves_as().as_ref() == Some(self.name);
         // `own_brokers` is a digest of our own list of brokers when the configuration was sent. If that list is
         // unchanged, the configuration is accepted whichever brokers it names, because it has worked until the
         // reprovision request. Otherwise, it must lead to one of our current brokers.
-        let has_our_brokers = kept.own_brokers == network.brokers_digest()
+        let has_our_brokers = stored_config.own_brokers == network.brokers_digest()
             || network.destination_of(&reply).shares_a_broker_with(&reply);
 
         // Each condition must hold. The first one that doesn't gives the reason.
-        let guards = [
-            (UnixSeconds(last.taken) >= self.restored, RollbackRefusal::Restored),
-            (UnixSeconds(kept.expires) > self.now, RollbackRefusal::Expired),
-            (has_its_name, RollbackRefusal::OtherName),
-            (has_its_labels || !self.has_admission, RollbackRefusal::NotAdmitted),
+        let conditions = [
+            (UnixSeconds(snapshot.taken) >= self.backup_restored_at, RollbackRefusal::PredatesRestore),
+            (UnixSeconds(stored_config.expires) > self.now, RollbackRefusal::Expired),
+            (has_same_name, RollbackRefusal::OtherName),
+            (has_same_labels || !self.has_admission, RollbackRefusal::NotAdmitted),
             (may_be_same_machine, RollbackRefusal::OtherMachine),
             (has_our_brokers, RollbackRefusal::OtherBrokers),
         ];
-        let broken = guards.into_iter().find(|(holds, _)| !holds).map(|(_, refusal)| refusal);
-        broken.or_else(|| self.attestation_need.filter(|_| !is_attested).map(RollbackRefusal::Unattested))
+        let first_refusal = conditions.into_iter().find(|(holds, _)| !holds).map(|(_, refusal)| refusal);
+        first_refusal
+            .or_else(|| self.attestation_need.filter(|_| !is_attested).map(RollbackRefusal::Unattested))
     }
 }
 
 impl Attempt {
     /// The configuration to store for a later rollback. `None` unless we sign the server's credentials, because a
     /// rollback has to sign new ones.
-    pub(super) fn reply_to_keep(&self, credential: &ServerCredential) -> Option<RollbackConfiguration> {
+    pub(super) fn rollback_configuration(
+        &self,
+        credential: &ServerCredential,
+    ) -> Option<RollbackConfiguration> {
         let settings = &self.context.settings;
-        // `is_certified`: we have signed the certificate, and not the helper. With `ed25519`, we sign a token.
         let is_signed_here = self.server.is_certified || settings.features.ed25519;
         if !is_signed_here || !self.context.tracker.store.stores_rollback_configuration(&self.identity) {
             return None;
@@ -145,11 +150,10 @@ impl Attempt {
     ) -> Option<Result<ServerSnapshot, RollbackRefusal>> {
         let tracker = &self.context.tracker;
         let settings = &self.context.settings;
-        // The rollback target: the encrypted snapshot, and the name to decrypt it with. Its facts may be stored apart.
         let target = tracker.store.rollback_target(&self.identity)?;
         let sealed = target.snapshot.with_facts(self.server.earlier_facts.clone());
         // The preflight checker has the keys that decrypt snapshots.
-        let last = tracker.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
+        let snapshot = tracker.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
 
         let returned = ReturnedMachine {
             name: &self.identity,
@@ -157,58 +161,54 @@ impl Attempt {
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
             has_admission: tracker.store.has_admission_section(),
-            attestation_need: self.attestation_need(trigger, &last),
-            restored: target.restored,
+            attestation_need: self.attestation_need(trigger, &snapshot),
+            backup_restored_at: target.restored,
             now: tracker.store.now(),
         };
-        if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
+        if let Some(refusal) = returned.refusal(&snapshot, &settings.replies.network) {
             return Some(Err(refusal));
         }
 
-        let reply = last.reply.as_ref()?.reply();
-        // A deployment can have several broker networks. This is the one to which the configuration leads.
+        let reply = snapshot.reply.as_ref()?.reply();
         let network = settings.replies.network.placement_of(&reply).network;
         if network.is_some_and(|network| tracker.store.network_problem(&network).is_some()) {
             return Some(Err(RollbackRefusal::NetworkUnreachable));
         }
 
-        // `certifies`: we would sign a certificate for this name and configuration. `require_usable` is the check that
-        // a new configuration has to pass too: whether the server would come into service with it.
         let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
         let is_usable = can_sign && settings.require_usable(&reply, self.recipient(), returned.now.0).is_ok();
-        Some(if is_usable { Ok(last) } else { Err(RollbackRefusal::Unusable) })
+        Some(if is_usable { Ok(snapshot) } else { Err(RollbackRefusal::Unusable) })
     }
 
     /// Rolls the server back if that is allowed. Otherwise, the attempt ends with `stop`.
     pub(super) async fn roll_back(&mut self, stop: AttemptStop) -> Result<AttemptOutcome, AttemptStop> {
-        // A rollback only helps if the attempt ends without a usable new configuration although the server and our keys
-        // are in order. `failure` is that outcome, and has no error if the server was deferred.
+        // The outcome has no error if the server was deferred.
         let Some(failure) = recoverable_failure(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
         let trigger = self.rollback_trigger(&failure).await?;
 
-        // `original_still_runs` pings the reprovisioned server. If that answers, this is another machine. Read the
-        // stored configuration after the ping, because an operator may discard it in those seconds.
+        // If the reprovisioned server answers a ping, this is another machine. Read the stored configuration after the
+        // ping, because an operator may discard it in those seconds.
         let tracker = &self.context.tracker;
         let is_duplicate = tracker.store.rollback_target(&self.identity).is_some()
             && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?;
-        let last = if is_duplicate {
+        let snapshot = if is_duplicate {
             Some(Err(RollbackRefusal::Duplicate))
         } else {
             self.checked_rollback_snapshot(trigger)
         };
 
-        let last = match last {
-            Some(Ok(last)) => last,
+        let snapshot = match snapshot {
+            Some(Ok(snapshot)) => snapshot,
             Some(Err(refusal)) => {
                 tracing::warn!(host = %self.identity, "cannot roll back the server: {refusal}");
                 return Err(stop);
             }
             None => return Err(stop),
         };
-        let Some(kept) = last.reply.clone() else { return Err(stop) };
+        let Some(stored_config) = snapshot.reply.clone() else { return Err(stop) };
 
-        let (reply, token) = match self.sign_again(&kept).await {
+        let (reply, token) = match self.reissue_credentials(&stored_config).await {
             Ok(signed) => signed,
             // Our keys or the stored configuration are at fault, so the original failure is the one to report.
             Err(AttemptStop::Failed(error)) if error.is_ours() => {
@@ -221,10 +221,9 @@ impl Attempt {
         let message = failure.message().unwrap_or_default();
         let cause = if is_deferred { format!("the server was deferred: {message}") } else { message };
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
-        // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
         let destination = self.unreachable_destination().filter(|_| is_deferred);
         let rollback = self.context.tracker.store.next_rollback(&self.identity, cause, destination);
-        self.record_rollback_change(last, &reply, token.as_ref(), rollback).await?;
+        self.record_rollback_change(snapshot, &reply, token.as_ref(), rollback).await?;
         self.progress.note_rollback_cause(failure);
 
         let material = self.material(&IssuedConfiguration { reply, token, key: None });
@@ -233,16 +232,16 @@ impl Attempt {
     }
 
     /// Returns the stored configuration with a certificate or a token for the server's new key.
-    async fn sign_again(
+    async fn reissue_credentials(
         &mut self,
-        kept: &RollbackConfiguration,
+        stored_config: &RollbackConfiguration,
     ) -> Result<(Arc<HelperReply>, Option<SecretString>), AttemptStop> {
-        let reply = Arc::new(kept.reply());
+        let reply = Arc::new(stored_config.reply());
         // As for a new configuration, admission binds the name to the machine's host key before anything is signed.
         self.bind_name(&reply).await?;
 
-        let reply = self.with_certificate(reply, Some(kept.expires)).await?;
-        let token = self.issue_token(&reply, Some(kept.expires)).await?;
+        let reply = self.with_certificate(reply, Some(stored_config.expires)).await?;
+        let token = self.issue_token(&reply, Some(stored_config.expires)).await?;
 
         // Only the certificate shows whether the stored CA bundle still trusts the CA that signs now.
         let now = self.context.tracker.store.now();
@@ -271,7 +270,6 @@ impl Attempt {
         if let Some(inventory) = &self.server.inventory {
             snapshot.version.clone_from(&inventory.version);
         }
-        // `sent` describes what the server gets: note the trusted CAs, and what has signed the new credentials.
         snapshot.sent.set_roots(&reply.ca);
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
@@ -303,7 +301,7 @@ mod tests {
     }
 
     /// A snapshot taken at time 100 with our broker `a`, whose credentials expire at 900.
-    fn last(machine: Option<VerifiedMachine>) -> ServerSnapshot {
+    fn snapshot(machine: Option<VerifiedMachine>) -> ServerSnapshot {
         let settings = [("identity", "ams-web1"), ("plugin.choria.middleware_hosts", "a:4222,b:4222")];
         let configuration = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
 
@@ -328,14 +326,14 @@ mod tests {
             machine: Some(&known),
             has_admission: true,
             attestation_need: Some(AttestationNeed::Deferred),
-            restored: UnixSeconds(100),
+            backup_restored_at: UnixSeconds(100),
             now: UnixSeconds(899),
         };
-        let last = last(Some(known.clone()));
+        let snapshot = snapshot(Some(known.clone()));
 
         for (returned, expected) in [
             (good, None),
-            (ReturnedMachine { restored: UnixSeconds(101), ..good }, Some(Restored)),
+            (ReturnedMachine { backup_restored_at: UnixSeconds(101), ..good }, Some(PredatesRestore)),
             (ReturnedMachine { now: UnixSeconds(900), ..good }, Some(Expired)),
             (ReturnedMachine { name: &renamed, ..good }, None),
             (ReturnedMachine { name: &other, ..good }, Some(OtherName)),
@@ -349,20 +347,20 @@ mod tests {
             ),
             (ReturnedMachine { host_keys: &[], has_admission: false, attestation_need: None, ..good }, None),
         ] {
-            assert_eq!(returned.refusal(&last, &network("a")), expected);
+            assert_eq!(returned.refusal(&snapshot, &network("a")), expected);
         }
-        assert_eq!(good.refusal(&last, &network("b")), None);
-        assert_eq!(good.refusal(&last, &network("c")), Some(OtherBrokers));
-        assert_eq!(good.refusal(&ServerSnapshot::default(), &network("a")), Some(NoReply));
+        assert_eq!(good.refusal(&snapshot, &network("b")), None);
+        assert_eq!(good.refusal(&snapshot, &network("c")), Some(OtherBrokers));
+        assert_eq!(good.refusal(&ServerSnapshot::default(), &network("a")), Some(NoStoredConfiguration));
 
         let unattested = ReturnedMachine { host_keys: &[], machine: None, has_admission: false, ..good };
         assert_eq!(
-            unattested.refusal(&self::last(None), &network("a")),
+            unattested.refusal(&self::snapshot(None), &network("a")),
             Some(Unattested(AttestationNeed::Deferred))
         );
         assert_eq!(
             ReturnedMachine { attestation_need: None, ..unattested }
-                .refusal(&self::last(None), &network("a")),
+                .refusal(&self::snapshot(None), &network("a")),
             None
         );
     }

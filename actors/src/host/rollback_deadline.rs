@@ -80,19 +80,19 @@ impl OutageClock {
 
 impl Attempt {
     /// Waits for the helper or the rules, unless the attempt is stopped or the server is due for a rollback.
-    pub(super) async fn wait_for_decision<T>(&self, work: impl Future<Output = T>) -> Result<T, AttemptStop> {
-        let failure = |why: Overdue| self.helper_failed(&why.to_string());
+    pub(super) async fn wait_for_helper<T>(&self, work: impl Future<Output = T>) -> Result<T, AttemptStop> {
+        let failure = |why: Overdue| self.helper_failure(&why.to_string());
         self.unless_stopped(self.wait_until_overdue(work, failure)).await?
     }
 
-    /// Waits for the provider steps before or after `configure`, unless the server is due for a rollback. `place` is
+    /// Waits for the provider steps before or after `configure`, unless the server is due for a rollback. `phase` is
     /// `Step::Before` or `Step::After`.
     pub(super) async fn wait_for_steps<T>(
         &self,
-        place: Step,
+        phase: Step,
         work: impl Future<Output = T>,
     ) -> Result<T, AttemptStop> {
-        let result = self.wait_until_overdue(work, |why| self.unfinished_step(place, why).into()).await;
+        let result = self.wait_until_overdue(work, |why| self.abandoned_step_error(phase, why).into()).await;
 
         // The abandoned step will never report its end, so end it in the progress that operators see.
         if let Err(AttemptStop::Failed(error @ AttemptError::ProviderStepUnknown { step, .. })) = &result {
@@ -104,8 +104,8 @@ impl Attempt {
     /// The error for provider steps that are abandoned, according to the latest entry in their ledger.
     ///
     /// If that step was sent to its provider, its outcome is unknown. If it has failed and waits for a retry, it counts
-    /// as failed. Otherwise no single step is to blame, and the error names `place`.
-    fn unfinished_step(&self, place: Step, why: Overdue) -> AttemptError {
+    /// as failed. Otherwise no single step is to blame, and the error names `phase`.
+    fn abandoned_step_error(&self, phase: Step, why: Overdue) -> AttemptError {
         let latest = self.steps.log().look(|ledger| ledger.entries().last().cloned());
         let error = why.to_string();
 
@@ -116,7 +116,7 @@ impl Attempt {
             Some(entry) if matches!(entry.state, EntryState::Failed { .. }) => {
                 AttemptError::ProviderStep { step: entry.step, error }
             }
-            _ => AttemptError::ProviderStep { step: place.name().to_owned(), error },
+            _ => AttemptError::ProviderStep { step: phase.name().to_owned(), error },
         }
     }
 
@@ -143,7 +143,7 @@ impl Attempt {
 
             ticks = ticks.saturating_add(1);
             if ticks >= MIN_TICKS
-                && let Some(stop) = self.give_up_with(&failure)
+                && let Some(stop) = self.failure_if_overdue(&failure)
             {
                 return Err(stop);
             }
@@ -151,7 +151,7 @@ impl Attempt {
     }
 
     /// The failure with which the wait ends now. `None` if it goes on.
-    fn give_up_with(&self, failure: impl Fn(Overdue) -> AttemptStop) -> Option<AttemptStop> {
+    fn failure_if_overdue(&self, failure: impl Fn(Overdue) -> AttemptStop) -> Option<AttemptStop> {
         let outage = self.outage();
         // Count the whole time first. If even that is within the limit, it doesn't matter which machine this is.
         let stop = failure(outage.overdue(false)?);
@@ -163,8 +163,8 @@ impl Attempt {
         }
 
         // Keep waiting if the server would not be rolled back after this failure.
-        let last = self.rollback_snapshot_after(&stop)?;
-        let earlier_key = last.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
+        let snapshot = self.rollback_snapshot_after(&stop)?;
+        let earlier_key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         let is_attested = earlier_key.is_some_and(|key| self.server.host_keys.contains(key));
         outage.overdue(!is_attested).map(|_| stop)
     }
@@ -206,7 +206,7 @@ mod tests {
         let slow_machine =
             Outage { since_return: limit, wait_time: early, limit: Some(limit), is_stopping: false };
 
-        for (outage, proven, unattested) in [
+        for (outage, verified_public_key, unattested) in [
             (Outage { since_return: early, ..slow_machine }, None, None),
             (slow_machine, late, None),
             (Outage { wait_time: limit, ..slow_machine }, late, late),
@@ -217,7 +217,7 @@ mod tests {
                 Some(Overdue::Stop),
             ),
         ] {
-            assert_eq!((outage.overdue(false), outage.overdue(true)), (proven, unattested));
+            assert_eq!((outage.overdue(false), outage.overdue(true)), (verified_public_key, unattested));
         }
     }
 }

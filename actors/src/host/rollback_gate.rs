@@ -35,8 +35,8 @@ impl RollbackGate {
 impl Attempt {
     /// Provisions the server, and tries a rollback if that fails after the gate has opened.
     ///
-    /// An `interrupted_step` (see the method of that name) is postponed from the start. The server then passes the
-    /// checks before the gate, and is rolled back without a run of the rules or the helper.
+    /// An `interrupted_step` is postponed from the start. The server then passes the checks before the gate, and is
+    /// rolled back without a run of the rules or the helper.
     pub(super) async fn provision_or_roll_back(
         &mut self,
         interrupted_step: Option<AttemptError>,
@@ -47,8 +47,7 @@ impl Attempt {
         }
 
         match self.provision().await {
-            // An open gate is not enough: `roll_back` first asks `recoverable_failure` below, and returns any other
-            // `stop` unchanged.
+            // `roll_back` returns `stop` unchanged unless it is a `recoverable_failure`.
             Err(stop) if self.rollback_gate.is_open => self.roll_back(stop).await,
             result => result,
         }
@@ -70,7 +69,6 @@ impl Attempt {
     /// Loads the facts of the server's previous provisioning, which a rollback compares with the current ones, and
     /// opens the gate. Fails if a failure was postponed.
     pub(super) async fn allow_rollback(&mut self) -> Result<(), AttemptStop> {
-        // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
         self.server.earlier_facts =
             self.unless_stopped(self.context.tracker.store.snapshots().earlier_facts(&self.identity)).await?;
         self.rollback_gate.open()
@@ -97,7 +95,6 @@ impl Attempt {
 /// `is_committed` says that `configure` may have been sent.
 pub(super) fn recoverable_failure(stop: &AttemptStop, is_committed: bool) -> Option<AttemptOutcome> {
     let error = match stop {
-        // `End` is an outcome that is not a failure. Of those, only a deferral is rolled back.
         AttemptStop::End(deferred @ AttemptOutcome::Deferred { .. }) if !is_committed => {
             return Some(deferred.clone());
         }

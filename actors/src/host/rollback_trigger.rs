@@ -65,7 +65,8 @@ impl RollbackTrigger {
 }
 
 impl Attempt {
-    /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`, and recognizes a blocked move.
+    /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`, and recognizes a deferral that is only due
+    /// to an unreachable network.
     pub(super) async fn rollback_trigger(
         &self,
         failure: &AttemptOutcome,
@@ -85,7 +86,7 @@ impl Attempt {
     /// Whether the server is accepted whatever its facts are. That is only known of rules: a helper, admission or a
     /// provider step may judge a machine by its facts.
     async fn is_accepted_by_name(&self) -> Result<bool, AttemptStop> {
-        let steps_read_facts = self.read_by_steps().iter().any(comes_with_facts);
+        let steps_read_facts = self.step_references().iter().any(comes_with_facts);
         if steps_read_facts || !self.is_admitted_without_facts().await? {
             return Ok(false);
         }
@@ -95,11 +96,11 @@ impl Attempt {
         self.unless_stopped(self.context.helper.accepts_without_facts(input)).await
     }
 
-    /// Why an attestation is needed. `None` if the server in the snapshot `last` would have had the same failure.
+    /// Why an attestation is needed. `None` if the server in the snapshot would have had the same failure.
     pub(super) fn attestation_need(
         &self,
         trigger: RollbackTrigger,
-        last: &ServerSnapshot,
+        snapshot: &ServerSnapshot,
     ) -> Option<AttestationNeed> {
         let is_unchanged = match trigger {
             // The helper may be all that keeps unauthorized machines out.
@@ -108,49 +109,53 @@ impl Attempt {
                 return Some(AttestationNeed::UnreadableFacts);
             }
             RollbackTrigger::NoFacts { is_accepted_by_name: true } => return None,
-            RollbackTrigger::Decision => self.is_same_to_rules(last),
-            RollbackTrigger::Update => self.is_same_to_rules(last) && self.has_same_software(last),
+            RollbackTrigger::Decision => self.has_same_rules_input(snapshot),
+            RollbackTrigger::Update => {
+                self.has_same_rules_input(snapshot) && self.has_same_software(snapshot)
+            }
             RollbackTrigger::Step => {
-                (self.context.helper.is_rules() || self.is_same_to_helper(last))
-                    && self.reports_the_same(last, &self.read_by_steps())
+                (self.context.helper.is_rules() || self.has_same_helper_input(snapshot))
+                    && self.reports_same_values(snapshot, &self.step_references())
             }
         };
         (!is_unchanged).then_some(AttestationNeed::ChangedFacts)
     }
 
     /// Whether all values that the rules or the helper read are unchanged.
-    fn is_same_to_rules(&self, last: &ServerSnapshot) -> bool {
+    fn has_same_rules_input(&self, snapshot: &ServerSnapshot) -> bool {
         let helper = &self.context.helper;
         if !helper.is_rules() {
-            return self.is_same_to_helper(last);
+            return self.has_same_helper_input(snapshot);
         }
 
         // Every configuration from the rules has the directory in which the server keeps its key. The server reports
         // that directory, so it is an input even if no rule refers to it.
-        let keys = self.server.key.as_ref().zip(last.input.ed25519_pubkey.as_ref());
-        let requests = self.server.csr.as_ref().zip(last.input.csr.as_ref());
+        let keys = self.server.key.as_ref().zip(snapshot.input.ed25519_pubkey.as_ref());
+        let requests = self.server.csr.as_ref().zip(snapshot.input.csr.as_ref());
         let has_same_directories = keys.is_none_or(|(now, then)| now.reply.directory == then.directory)
             && requests.is_none_or(|(now, then)| now.ssldir == then.ssldir);
 
-        has_same_directories && self.reports_the_same(last, &helper.references(&self.identity))
+        has_same_directories && self.reports_same_values(snapshot, &helper.references(&self.identity))
     }
 
-    /// Whether the server has the same facts and the same provisioning.jwt as in `last`.
-    fn is_same_to_helper(&self, last: &ServerSnapshot) -> bool {
+    /// Whether the server has the same facts and the same provisioning.jwt as in `snapshot`.
+    fn has_same_helper_input(&self, snapshot: &ServerSnapshot) -> bool {
         let facts =
             StepReference { path: ["server", "facts"].map(|name| Segment::Key(name.to_owned())).into() };
-        *self.server.provisioning_jwt == last.provisioning_jwt && self.reports_the_same(last, &[facts])
+        *self.server.provisioning_jwt == snapshot.provisioning_jwt
+            && self.reports_same_values(snapshot, &[facts])
     }
 
-    /// Whether the server has the same version of Choria as in `last`, and allows upgrades as it did then.
-    fn has_same_software(&self, last: &ServerSnapshot) -> bool {
+    /// Whether the server has the same version of Choria as in `snapshot`, and allows upgrades as it did then.
+    fn has_same_software(&self, snapshot: &ServerSnapshot) -> bool {
         let inventory = self.server.inventory.as_ref();
-        inventory.is_some_and(|now| now.version == last.version && now.upgradable == last.is_upgradable)
+        inventory
+            .is_some_and(|now| now.version == snapshot.version && now.upgradable == snapshot.is_upgradable)
     }
 
     /// What the provider steps refer to. The roots `helper` and `row` come from the rules, so a step that reads them
     /// also depends on all that the rules read.
-    fn read_by_steps(&self) -> Vec<StepReference> {
+    fn step_references(&self) -> Vec<StepReference> {
         let steps = &self.context.settings.steps;
         let mut references: Vec<_> = steps.templates().flat_map(StepTemplate::references).cloned().collect();
         if steps.refer_to("helper") || steps.refer_to("row") {
@@ -159,14 +164,15 @@ impl Attempt {
         references
     }
 
-    /// Whether the values that `references` point to, such as `server.facts.rack`, are the same as in `last`.
-    fn reports_the_same(&self, last: &ServerSnapshot, references: &[StepReference]) -> bool {
+    /// Whether the values that `references` point to, such as `server.facts.rack`, are the same as in `snapshot`.
+    fn reports_same_values(&self, snapshot: &ServerSnapshot, references: &[StepReference]) -> bool {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let Ok(mut now) = self.server_input(inventory.unwrap_or_default()) else { return false };
         now.machine.clone_from(&self.server.machine);
 
         // A renamed server may have returned under its other name.
-        let then = HelperInput { identity: now.identity.clone(), jwt: last.claims(), ..last.input.clone() };
+        let then =
+            HelperInput { identity: now.identity.clone(), jwt: snapshot.claims(), ..snapshot.input.clone() };
         have_same_values(now, then, references)
     }
 }

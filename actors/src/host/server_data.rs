@@ -50,7 +50,7 @@ pub(super) struct ServerData {
     /// The machine's request for admission: its name, host key and invitation. `None` if nothing depends on it.
     pub(super) applicant: Option<Applicant>,
     /// Why the machine may not have the name of a confirmed server. It is raised after the check for duplicates.
-    pub(super) refusal: Option<PendingMachine>,
+    pub(super) protected_name_refusal: Option<PendingMachine>,
     /// The verified host key and the labels from admission. `None` if the attempt has not established them.
     pub(super) machine: Option<VerifiedMachine>,
     /// All host keys that the machine has attested. `applicant` has the one by which admission decides.
@@ -66,12 +66,12 @@ pub(super) struct ServerKey {
     /// The fields that are passed to the helper.
     pub(super) reply: Gen25519Reply,
     /// The public key, whose possession the server has proven by signing our nonce.
-    pub(super) proven: [u8; 32],
+    pub(super) verified_public_key: [u8; 32],
     /// How many replies to `gen25519` had arrived after their timeout when the server created this key.
     ///
     /// Each `gen25519` request replaces the server's key, even one that timed out and is delivered later. So if the
     /// attempt's count of late replies grows beyond this number, the server no longer has this key.
-    pub(super) late: usize,
+    pub(super) late_replies_at_creation: usize,
 }
 
 impl Attempt {
@@ -93,8 +93,6 @@ impl Attempt {
     }
 
     /// What the checks of a configuration need to know about the server that would receive it.
-    ///
-    /// `helper_would_sign` is only for preflight checks, whose dry run of the helper returns no certificate.
     pub(super) fn recipient(&self) -> ReplyRecipient<'_> {
         ReplyRecipient {
             identity: &self.identity,

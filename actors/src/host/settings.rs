@@ -1,8 +1,5 @@
 //! The settings that all provisioning attempts share, and the checks that follow from them alone, such as which names
 //! may get a certificate. The daemon, the preflight check and `helper test` read the same settings.
-//!
-//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)` marks a
-//! key that Choria Provisioner doesn't have.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

@@ -12,8 +12,7 @@ use crate::servers::ServerCredential;
 use crate::snapshot::{FACTS_LIMIT, SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
 impl Attempt {
-    /// A snapshot with only what the server has reported.
-    fn reported(&self) -> ServerSnapshot {
+    fn snapshot_of_reported_data(&self) -> ServerSnapshot {
         let server = &self.server;
         let mut snapshot = ServerSnapshot::default();
         snapshot.taken = (self.context.wall_ms)() / 1000;
@@ -46,15 +45,12 @@ impl Attempt {
         let forecaster = &self.context.tracker.forecaster;
         let checker = forecaster.preflight_for_snapshots()?;
 
-        let mut snapshot = self.reported();
+        let mut snapshot = self.snapshot_of_reported_data();
         snapshot.sent = SentParts::of(reply);
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
-        // Whether the certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
-        // How a server with this configuration decides who may reprovision it.
         snapshot.set_authority(ReprovisionAuthority::of(reply));
-        // The configuration for a later rollback. It is only kept if rollback is enabled and we sign the credentials.
-        snapshot.reply = self.reply_to_keep(credential);
+        snapshot.reply = self.rollback_configuration(credential);
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
         if let Some(claims) = &self.server.claims
@@ -63,7 +59,7 @@ impl Attempt {
             snapshot.route = checker.route(claims).await;
         }
 
-        // The snapshot has the helper's input, so `keep_input` need not keep it.
+        // The snapshot has the helper's input, so `remember_helper_input` need not keep it.
         self.server.has_unrecorded_input = false;
         let has_facts = snapshot.has_facts();
         let sealed = self.seal(&mut snapshot)?;
@@ -71,9 +67,11 @@ impl Attempt {
             tracing::warn!(host = %self.identity, "the server's facts are not stored, because they exceed {FACTS_LIMIT}");
         }
 
-        // True if the journal can read the facts from this snapshot, and so needs no copy of its own.
-        let is_for_journal = self.context.tracker.store.snapshots().prepare_journal(&self.identity, &sealed);
-        self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
+        // If the journal can read the facts from this snapshot, it needs no copy of its own.
+        let is_readable_by_journal =
+            self.context.tracker.store.snapshots().prepare_journal(&self.identity, &sealed);
+        self.server.has_facts_in_snapshot =
+            is_readable_by_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
     }
 
@@ -86,15 +84,19 @@ impl Attempt {
 
     /// Keeps the helper's input in memory when an attempt has asked the helper, but ends without a snapshot. So
     /// `helper test` also finds the input of a server that was not configured.
-    pub(super) fn keep_input(&self) {
+    pub(super) fn remember_helper_input(&self) {
         if self.server.has_unrecorded_input {
-            self.context.tracker.store.snapshots().keep_recent(&self.identity, self.reported());
+            self.context
+                .tracker
+                .store
+                .snapshots()
+                .keep_recent(&self.identity, self.snapshot_of_reported_data());
         }
     }
 
     /// When the attempt ends, adds the server's facts to the attempt's *details*, which operators see. A provisioned
     /// server needs no such copy if the journal can read the facts from its snapshot.
-    pub(super) fn keep_facts(&self, is_provisioned: bool) {
+    pub(super) fn add_facts_to_details(&self, is_provisioned: bool) {
         if is_provisioned && self.server.has_facts_in_snapshot {
             return;
         }

@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_providers::provider::CallError;
 use quartermaster_providers::steps::{Boxed, StepCall, StepPort};
 
-use super::progress::{AttemptProgress, STEP, UNDO};
+use super::progress::{AttemptProgress, STEP_PREFIX, UNDO_PREFIX};
 use crate::journal::attempts::StepFailure;
 
 // limit: the explanation of a failed step: {} lines each of its detail and its standard error
@@ -30,7 +30,7 @@ pub(super) struct ServerStepPort {
 
 impl StepPort for ServerStepPort {
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
-        let step = format!("{}{}", if call.is_undo { UNDO } else { STEP }, call.step);
+        let step = format!("{}{}", if call.is_undo { UNDO_PREFIX } else { STEP_PREFIX }, call.step);
         let result = self.providers.execute_for(self.server.as_str(), call);
         let port = self.clone();
 
@@ -39,7 +39,7 @@ impl StepPort for ServerStepPort {
             // This result replaces that of an earlier try of the step, so a success leaves no explanation.
             port.progress.forget_failed_step(&step);
             if let Err(error) = &mut result
-                && let Some(failed) = explain(step, error, &port.mask)
+                && let Some(failed) = extract_explanation(step, error, &port.mask)
             {
                 port.progress.note_failed_step(failed);
             }
@@ -62,19 +62,19 @@ impl StepPort for ServerStepPort {
 
 /// Returns the provider's explanation of a failed call, or `None` if it gave none. Also appends the explanation's last
 /// line to the message of `error`.
-fn explain(step: String, error: &mut CallError, mask: &Mask) -> Option<StepFailure> {
+fn extract_explanation(step: String, error: &mut CallError, mask: &Mask) -> Option<StepFailure> {
     // An error with a `host_code` was raised by us and not by the provider, for example for an invalid response. Its
     // detail may quote standard output, and is left out.
     let detail = error.error.detail.as_deref().filter(|_| error.host_code().is_none());
     let detail = last_lines(mask.text(detail.unwrap_or_default()).lines(), mask);
     let stderr = last_lines(error.stderr.iter().map(String::as_str), mask);
 
-    let addition = match (stderr.last(), detail.last()) {
+    let message_suffix = match (stderr.last(), detail.last()) {
         (Some(line), _) => format!("; last line on standard error: {line}"),
         (None, Some(line)) => format!(": {line}"),
         (None, None) => return None,
     };
-    error.error.message.push_str(&addition);
+    error.error.message.push_str(&message_suffix);
     Some(StepFailure { step, detail: (!detail.is_empty()).then(|| detail.join("\n")), stderr })
 }
 
@@ -101,7 +101,9 @@ mod tests {
         error.stderr = (1..=11).map(|number| number.to_string()).collect();
         error.stderr.push(format!("{}{secret}", ".".repeat(290)));
 
-        let failed = explain(String::new(), &mut error, &Mask::new([&Value::from(secret.as_str())])).unwrap();
+        let failed =
+            extract_explanation(String::new(), &mut error, &Mask::new([&Value::from(secret.as_str())]))
+                .unwrap();
 
         assert_eq!((failed.stderr.len(), failed.stderr[0].as_str()), (10, "3"));
         assert_eq!(failed.stderr[9], format!("{}***", ".".repeat(290)));
@@ -112,7 +114,7 @@ mod tests {
         let mut error = CallError::host(CallOutcome::Unknown, HostCode::BadFrame, "not a frame");
         error.error.detail = Some("token=s3cret".to_owned());
 
-        assert_eq!(explain(String::new(), &mut error, &Mask::default()), None);
+        assert_eq!(extract_explanation(String::new(), &mut error, &Mask::default()), None);
         assert_eq!(error.message(), "not a frame");
     }
 }

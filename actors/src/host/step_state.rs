@@ -36,7 +36,7 @@ impl StepState {
     }
 
     /// The steps so far were made final, and will never be undone.
-    pub(super) const fn note_kept(&mut self) {
+    pub(super) const fn note_made_final(&mut self) {
         self.may_need_undo = false;
     }
 

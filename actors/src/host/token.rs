@@ -27,17 +27,16 @@ impl Attempt {
 
     /// Like [`Self::call`], but tries the other provisioning token if the server refuses one.
     ///
-    /// `input` builds the request with `token()`, and is called again for the second try. `unfinished` is what the
-    /// next attempt has to finish if this one is interrupted after the request was sent.
+    /// `input` builds the request with `token()`, and is called again for the second try.
     pub(super) async fn call_with_token<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
         input: impl Fn(&Self) -> Zeroizing<String> + Send,
-        unfinished: Option<Resume>,
+        resume_from: Option<Resume>,
     ) -> Result<T, AttemptStop> {
         if self.context.settings.previous().is_some() {
             let request = input(self);
-            match self.call(action, &request, unfinished.clone()).await {
+            match self.call(action, &request, resume_from.clone()).await {
                 Err(AttemptStop::Failed(AttemptError::Call { kind: CallFailure::WrongToken, .. })) => {}
                 result => return result,
             }
@@ -46,7 +45,7 @@ impl Attempt {
         }
 
         let request = input(self);
-        self.call(action, &request, unfinished).await
+        self.call(action, &request, resume_from).await
     }
 
     /// With `jwt_verify_token`, refuses a provisioning.jwt that has none of our tokens.
