@@ -37,21 +37,17 @@ const MISSED_PINGS: u32 = 3;
 impl Scheduler {
     /// Starts the attempt that the roster has chosen.
     pub(super) fn start_attempt(&mut self, turn: AttemptTurn, ctx: &mut Context<Self>) {
-        // Earlier attempts pass on `decision`, a response of the helper that can be reused, and `commitment`, which
-        // says where to continue if the server may be configured already.
         let AttemptTurn { identity, attempt_id, attempt, reply, commitment, waited } = turn;
         let context = self.settings.attempts.clone();
         let clocks = self.clocks();
 
-        // `server` is the row to save in the journal. `steps` is the log of provider steps, which outlives an attempt
-        // so that a later one can finish or undo them.
         let (server, steps) = {
             let mut roster = self.roster();
             let existing = roster.get(&identity).and_then(|entry| entry.steps.clone());
             let steps = match existing {
                 Some(log) => log,
-                // `step_log` creates a log that the roster keeps. Without provider steps, none needs to be kept.
-                None if context.settings.features.steps => roster.step_log(&identity),
+                // Without provider steps, the roster need not keep a log.
+                None if context.settings.features.steps => roster.get_or_create_step_log(&identity),
                 None => StepLog::default(),
             };
             (roster.saved(&identity, clocks), steps)
@@ -68,8 +64,6 @@ impl Scheduler {
 
         let progress = AttemptProgress::default();
         let address = ctx.address();
-        // Sends `ChildExited` to the scheduler when the actor ends, even by a panic. `generation` identifies the
-        // attempt.
         let notice =
             ExitNotice::new(ChildId { name: "host", generation: attempt_id }, address.clone().recipient());
         let start = AttemptStart {
@@ -85,7 +79,7 @@ impl Scheduler {
         };
 
         let (addr, thread) = self.spawn_provisioner(start, notice);
-        self.running.insert(attempt_id, RunningAttempt { addr, thread, unanswered: 0, progress, span });
+        self.running.insert(attempt_id, RunningAttempt { addr, thread, missed_pings: 0, progress, span });
     }
 
     /// Starts an attempt's actor on the next thread in turn. Also returns the number of that thread, which is 0 for
@@ -115,7 +109,6 @@ impl Scheduler {
             span.in_scope(|| self.record_end(attempt_id, &progress, outcome));
         }
 
-        // `was_leading`: this instance was the leader when the scheduler last looked. Always true without an election.
         if !self.was_leading {
             // Another instance is the leader now, so this one must not continue the server later.
             self.forget_idle();
@@ -142,10 +135,10 @@ impl Scheduler {
     /// Forgets the servers that wait for an attempt, because another instance is responsible for them now. Those with
     /// provider steps to finish or undo stay.
     pub(super) fn forget_idle(&self) {
-        let gone = self.roster().forget_idle(now());
+        let forgotten = self.roster().forget_idle(now());
         self.record_finished_steps();
         self.settings.attempts.journal.change(|journal| {
-            for identity in gone {
+            for identity in forgotten {
                 journal.save(identity, None);
             }
         });
@@ -173,23 +166,17 @@ impl Scheduler {
         }
     }
 
-    /// Reports the attempt's outcome to `servers`, which tracks servers from their `configure` on.
+    /// Reports the attempt's outcome to the `ServerTracker`.
     pub(super) fn report_to_tracker(&self, identity: &Identity, outcome: &AttemptOutcome) {
-        // `must_continue`: `configure` may have been sent, and a later attempt has to finish this one.
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
         self.tracker().fleet_scan.attempt_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of an attempt in the roster, the journal and the log.
-    ///
-    /// The roster first moves the server to its next state, and returns an `AfterAttempt` that decides what is
-    /// recorded. Then `servers` is told, the attempt is added to the journal's history, and its outcome is counted
-    /// and logged.
     fn record_end(&self, attempt_id: u64, progress: &AttemptProgress, outcome: AttemptOutcome) {
         let now = now();
         let random = rand::rng().random();
-        // Ends the attempt's current step, with the outcome's error if it has one. A deferral has a message, but is no
-        // error.
+        // A deferral has a message, but is no error.
         progress.close(outcome.error().map(AttemptError::message).as_deref(), now);
 
         let mut roster = self.roster();
@@ -197,14 +184,13 @@ impl Scheduler {
         let Some(entry) = roster.get(&identity) else { return };
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
-        // Moves the server to its next state.
         let after = roster.finish_with(attempt_id, outcome.clone(), progress.helper(), now, random);
         drop(roster);
 
         self.report_to_tracker(&identity, &outcome);
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
-        let rollback_cause = progress.rollback().filter(|_| outcome == AttemptOutcome::Provisioned);
+        let rollback_cause = progress.rollback_cause().filter(|_| outcome == AttemptOutcome::Provisioned);
         let is_rolled_back = rollback_cause.is_some();
         let outcome = rollback_cause.unwrap_or(outcome);
 
@@ -212,30 +198,20 @@ impl Scheduler {
         let journal = &self.settings.attempts.journal;
         let recorder = &self.settings.attempts.recorder;
         let retry_in = match after {
-            // The roster no longer has this attempt.
             AfterAttempt::Unknown => return,
-            // The server did not answer and may not exist, so the roster has removed it and no attempt is recorded.
-            // If it exists, the next discovery finds it again.
             AfterAttempt::Gone => {
-                // Counts and logs the removal, as for a server that discovery no longer finds.
                 recorder.host_aged_out(identity.as_str());
-                return journal.change(|journal| journal.drop_vanished(identity, attempt_id));
+                return journal.change(|journal| journal.drop_unanswered_attempt(identity, attempt_id));
             }
-            // The machine was not admitted, and too many pending machines are listed already.
-            AfterAttempt::Unlisted => {
+            AfterAttempt::TooManyPending => {
                 recorder.pending_dropped();
                 recorder.attempt_ended(identity.as_str(), &outcome, attempt, took, None);
-                return journal.change(|journal| journal.drop_vanished(identity, attempt_id));
+                return journal.change(|journal| journal.drop_unanswered_attempt(identity, attempt_id));
             }
-            // The attempt failed, or the server has to wait, as after a deferral. `None` if the server is given up.
             AfterAttempt::Retry { retry_in } => retry_in,
-            // `Done`: nothing is left to do for now. `Requeued`: the server gets another attempt under the same
-            // number, for example after a pause. `Elsewhere`: another instance works on the server, so the roster
-            // removed it.
             AfterAttempt::Done { .. } | AfterAttempt::Requeued | AfterAttempt::Elsewhere => None,
         };
 
-        // What the server reported and was sent, without secrets, for operators to look up.
         if let Some(details) = progress.take_details() {
             journal.save_details(&identity, details);
         }
@@ -264,12 +240,12 @@ impl Scheduler {
         self.count_outcome(&outcome);
         recorder.attempt_ended(identity.as_str(), &outcome, attempt, took, retry_in);
         // The server was seen in service before its attempt ended.
-        if matches!(after, AfterAttempt::Done { serves: true }) {
+        if matches!(after, AfterAttempt::Done { is_in_service: true }) {
             recorder.host_confirmed(identity.as_str(), took);
         }
     }
 
-    /// Adds the end of an attempt to the published counters (`SchedulerSnapshot`, which is not a server's snapshot).
+    /// Adds the end of an attempt to the published counters.
     fn count_outcome(&self, outcome: &AttemptOutcome) {
         if *outcome == AttemptOutcome::Provisioned {
             self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);
@@ -280,30 +256,30 @@ impl Scheduler {
 
     /// Pings all threads, and replaces those that are blocked. Returns the numbers of the replaced threads.
     fn ping_threads(&mut self) -> Vec<u64> {
-        let mut blocked = Vec::new();
+        let mut blocked_threads = Vec::new();
         for thread in &mut self.threads {
             if thread.is_blocked() {
                 // Replace the blocked thread, so that new attempts are not affected.
                 self.threads_started += 1;
                 let old = std::mem::replace(thread, HostThread::start(self.threads_started));
-                blocked.push(old.number);
+                blocked_threads.push(old.number);
                 // The thread and its actors end as soon as it runs again.
                 old.handle.stop();
             }
             thread.ping();
         }
 
-        blocked
+        blocked_threads
     }
 
     /// Ends the attempts whose actor or thread has stopped answering, and pings the others.
-    pub(super) fn ping_hosts(&mut self, ctx: &mut Context<Self>) {
+    pub(super) fn ping_attempts(&mut self, ctx: &mut Context<Self>) {
         // An interval timer would catch up after this process was frozen, and leave no time for replies.
-        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
+        ctx.run_later(self.settings.host_ping_every, Self::ping_attempts);
 
-        let blocked = self.ping_threads();
+        let blocked_threads = self.ping_threads();
         let is_stuck = |running: &RunningAttempt| {
-            running.unanswered >= MISSED_PINGS || blocked.contains(&running.thread)
+            running.missed_pings >= MISSED_PINGS || blocked_threads.contains(&running.thread)
         };
         // Remove all of them before ending the first one, because ending an attempt can start new ones.
         let stuck: Vec<_> = self.running.extract_if(|_, running| is_stuck(running)).collect();
@@ -312,10 +288,10 @@ impl Scheduler {
         }
 
         for (&attempt_id, running) in &mut self.running {
-            running.unanswered += 1;
+            running.missed_pings += 1;
             ctx.spawn(wrap_future(running.addr.send(Ping)).map(move |answer, me: &mut Self, _| {
                 if let (Ok(_), Some(running)) = (answer, me.running.get_mut(&attempt_id)) {
-                    running.unanswered = 0;
+                    running.missed_pings = 0;
                 }
             }));
         }
@@ -329,17 +305,15 @@ impl Handler<AttemptReport> for Scheduler {
         match event {
             // The server is slow to answer, so another attempt may start while this one waits.
             AttemptEvent::Silent => {
-                self.roster().went_silent(attempt_id);
+                self.roster().note_silent(attempt_id);
                 self.roster_changed(ctx);
             }
-            AttemptEvent::Answered => self.roster().answered(attempt_id),
-            // Admission has allowed the machine to use the name that it claims.
+            AttemptEvent::Answered => self.roster().note_answered(attempt_id),
             AttemptEvent::Admitted => {
-                self.roster().admitted(attempt_id);
+                self.roster().note_admitted(attempt_id);
                 self.roster_changed(ctx);
             }
             AttemptEvent::Ended(end) => {
-                // Keeps for the next attempt whether work is left, and a response of the helper that it can reuse.
                 self.roster().note_end(attempt_id, end.unfinished, end.reply);
                 let running = self.running.remove(&attempt_id);
                 self.end_attempt(attempt_id, running, end.outcome, ctx);
@@ -365,15 +339,18 @@ impl Handler<ChildExited> for Scheduler {
 pub(super) struct HostThread {
     pub(super) number: u64,
     handle: ActorThread,
-    /// The number of the last ping that the thread has handled.
-    answered: Arc<AtomicU32>,
-    /// The number of the last ping that was sent.
-    asked: u32,
+    last_answered_ping: Arc<AtomicU32>,
+    last_sent_ping: u32,
 }
 
 impl HostThread {
     pub(super) fn start(number: u64) -> Self {
-        Self { number, handle: ActorThread::start(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
+        Self {
+            number,
+            handle: ActorThread::start(),
+            last_answered_ping: Arc::new(AtomicU32::new(0)),
+            last_sent_ping: 0,
+        }
     }
 
     /// Stops the thread when all these attempts have ended. Checks them once per `every`, and does not wait for
@@ -384,17 +361,17 @@ impl HostThread {
     pub(super) fn stop_after(&self, attempts: Vec<Addr<HostProvisioner>>, every: Duration) {
         let thread = self.handle.clone();
         self.handle.spawn(async move {
-            let mut left: Vec<_> = attempts.into_iter().map(|attempt_id| (attempt_id, 0)).collect();
-            while !left.is_empty() {
+            let mut remaining: Vec<_> = attempts.into_iter().map(|addr| (addr, 0)).collect();
+            while !remaining.is_empty() {
                 sleep(every).await;
-                let pings = left.into_iter().map(|(attempt_id, missed)| async move {
-                    match timeout(every, attempt_id.send(Ping)).await {
-                        Ok(Ok(_)) => Some((attempt_id, 0)),
-                        Err(_) if missed + 1 < MISSED_PINGS => Some((attempt_id, missed + 1)),
+                let pings = remaining.into_iter().map(|(addr, missed)| async move {
+                    match timeout(every, addr.send(Ping)).await {
+                        Ok(Ok(_)) => Some((addr, 0)),
+                        Err(_) if missed + 1 < MISSED_PINGS => Some((addr, missed + 1)),
                         Ok(Err(_)) | Err(_) => None,
                     }
                 });
-                left = join_all(pings).await.into_iter().flatten().collect();
+                remaining = join_all(pings).await.into_iter().flatten().collect();
             }
 
             thread.stop();
@@ -402,16 +379,16 @@ impl HostThread {
     }
 
     fn ping(&mut self) {
-        self.asked = self.asked.wrapping_add(1);
-        let answered = Arc::clone(&self.answered);
-        let asked = self.asked;
+        self.last_sent_ping = self.last_sent_ping.wrapping_add(1);
+        let last_answered_ping = Arc::clone(&self.last_answered_ping);
+        let last_sent_ping = self.last_sent_ping;
 
         // A thread that has ended counts as blocked.
-        self.handle.spawn(async move { answered.store(asked, Ordering::Relaxed) });
+        self.handle.spawn(async move { last_answered_ping.store(last_sent_ping, Ordering::Relaxed) });
     }
 
     fn is_blocked(&self) -> bool {
-        self.asked.wrapping_sub(self.answered.load(Ordering::Relaxed)) >= MISSED_PINGS
+        self.last_sent_ping.wrapping_sub(self.last_answered_ping.load(Ordering::Relaxed)) >= MISSED_PINGS
     }
 }
 

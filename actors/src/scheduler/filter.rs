@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use super::HostView;
 use super::summary::ServerSummary;
-use crate::model::failure::selected_cause;
+use crate::model::failure::internal_cause_name;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, HostState};
 
@@ -163,7 +163,10 @@ impl HostQuery {
         move |server| {
             self.state.is_none_or(|state| server.state == state)
                 && self.any_of.is_none_or(|states| states.contains(&server.state))
-                && self.cause.as_deref().is_none_or(|cause| self.has_cause(server, selected_cause(cause)))
+                && self
+                    .cause
+                    .as_deref()
+                    .is_none_or(|cause| self.has_cause(server, internal_cause_name(cause)))
                 && expires_within
                     .is_none_or(|time| time.is_some_and(|time| server.needs_renewal_within(time)))
                 && (!self.outdated || self.outdated_servers.contains(server.name))

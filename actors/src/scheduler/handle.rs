@@ -27,9 +27,8 @@ const RETRY_BATCH: usize = 1000;
 /// A handle of the scheduler, which stays valid across restarts.
 #[derive(Debug, Clone)]
 pub struct SchedulerHandle {
-    /// Holds the address of the current scheduler. Unrelated to the slots of a canary rollout.
     slot: Slot<Scheduler>,
-    /// The counters that the scheduler publishes. Unrelated to the encrypted snapshots of servers.
+    /// The counters that the scheduler publishes.
     snapshot: watch::Receiver<SchedulerSnapshot>,
 }
 
@@ -115,7 +114,6 @@ impl SchedulerHandle {
         self.call(|scheduler, _| {
             let roster = scheduler.roster();
             let in_attempt = scheduler.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
-            // `must_continue`: the server may be configured already.
             in_attempt
                 .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
                 .cloned()
@@ -152,22 +150,25 @@ impl SchedulerHandle {
         // them over once the other instance has forgotten them. Only the other instance knows their state and
         // cause, so they are selected by name alone. A query for serving or absent servers selects none of them.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
-            let named = query.clone();
-            let select = move |host: &Identity| named.matches_name(host);
+            let name_query = query.clone();
+            let select = move |host: &Identity| name_query.matches_name(host);
             self.call(move |scheduler, ctx| scheduler.forget_hidden(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;
-        let mut left_out = Vec::new();
+        let mut committed_hosts = Vec::new();
         query.most = RETRY_BATCH;
         loop {
-            let asked = query.clone();
+            let batch_query = query.clone();
             let forget = move |scheduler: &mut Scheduler, ctx: &mut Context<Scheduler>| {
-                let HostPage { hosts, next, .. } = scheduler.hosts(&asked);
+                let HostPage { hosts, next, .. } = scheduler.hosts(&batch_query);
                 // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
                 // deletes the record if that is `absent`.
-                let forget_one =
-                    if asked.selects_shutdowns() { Scheduler::forget_shut_down } else { Scheduler::forget };
+                let forget_one = if batch_query.selects_shutdowns() {
+                    Scheduler::forget_shut_down
+                } else {
+                    Scheduler::forget
+                };
                 let outcomes =
                     hosts.into_iter().map(|host| (forget_one(scheduler, &host.identity, ctx), host.identity));
                 (outcomes.collect::<Vec<_>>(), next)
@@ -177,12 +178,12 @@ impl SchedulerHandle {
             for (outcome, host) in outcomes {
                 match outcome {
                     ForgetOutcome::Forgotten => forgotten += 1,
-                    ForgetOutcome::Committed => left_out.push(host),
+                    ForgetOutcome::Committed => committed_hosts.push(host),
                     ForgetOutcome::Unknown => {}
                 }
             }
 
-            let Some(next) = next else { return Ok((forgotten, left_out)) };
+            let Some(next) = next else { return Ok((forgotten, committed_hosts)) };
             query.after = Some(next.to_string());
         }
     }
@@ -200,24 +201,24 @@ async fn in_batches<F>(ask: impl Fn() -> F + Send) -> Result<RetriedHosts, AskEr
 where
     F: Future<Output = Result<RetriedHosts, AskError>> + Send,
 {
-    let mut all = RetriedHosts::default();
+    let mut total = RetriedHosts::default();
     loop {
         match ask().await {
             Ok(batch) => {
                 // Each batch counts all `undecided` servers again, which need an operator's decision and are not
                 // retried. So that number is replaced instead of added.
-                all = RetriedHosts { hosts: all.hosts + batch.hosts, ..batch };
+                total = RetriedHosts { hosts: total.hosts + batch.hosts, ..batch };
                 if batch.hosts < RETRY_BATCH {
-                    return Ok(all);
+                    return Ok(total);
                 }
             }
-            Err(error) if all.hosts > 0 => {
+            Err(error) if total.hosts > 0 => {
                 tracing::warn!(
                     component = "fleet",
                     "the retry request is incomplete; only {} servers are being retried: {error}",
-                    all.hosts
+                    total.hosts
                 );
-                return Ok(RetriedHosts { unfinished: true, ..all });
+                return Ok(RetriedHosts { unfinished: true, ..total });
             }
             Err(error) => return Err(error),
         }
@@ -256,7 +257,7 @@ mod tests {
                 None => Err(AskError::TimedOut { slot: "fleet", after: ASK_DEADLINE }),
             })
         };
-        in_batches(ask).await.ok().map(|all| (all.hosts, all.unfinished))
+        in_batches(ask).await.ok().map(|total| (total.hosts, total.unfinished))
     }
 
     #[tokio::test]

@@ -58,10 +58,9 @@ pub struct ListedHost {
 }
 
 impl ListedHost {
-    /// A sort key: the lowest row wins. Instances that don't share their records may disagree about a running
-    /// server, and the row that reports a problem then wins.
-    const fn order(&self) -> (bool, u8) {
-        // `is_recorded`: the state is `restarting`, `serving`, `unconfirmed` or `absent`, which come from records.
+    /// The row with the lowest key wins. Instances that don't share their records may disagree about a running server,
+    /// and the row that reports a problem then wins.
+    const fn sort_key(&self) -> (bool, u8) {
         (self.state.is_recorded() && self.reason.is_none(), self.rank)
     }
 }
@@ -69,22 +68,22 @@ impl ListedHost {
 impl FleetOverview {
     /// Removes each server from all overviews except that of the best-informed instance, so that their sums count
     /// it once.
-    pub fn settle_duplicates(parts: &mut [Self]) {
-        let listings: Vec<_> = parts.iter_mut().map(|part| part.listing.take()).collect();
+    pub fn settle_duplicates(overviews: &mut [Self]) {
+        let listings: Vec<_> = overviews.iter_mut().map(|overview| overview.listing.take()).collect();
         let mut best = HashMap::<_, &ListedHost>::new();
         for host in listings.iter().flatten().flat_map(|listing| &listing.hosts) {
-            let known = best.entry(&host.name).or_insert(host);
-            if host.order() < known.order() {
-                *known = host;
+            let best_so_far = best.entry(&host.name).or_insert(host);
+            if host.sort_key() < best_so_far.sort_key() {
+                *best_so_far = host;
             }
         }
 
-        let has_peers = parts.len() > 1;
-        for (part, listing) in parts.iter_mut().zip(&listings) {
+        let has_peers = overviews.len() > 1;
+        for (overview, listing) in overviews.iter_mut().zip(&listings) {
             // Servers that no row names can't be checked for duplicates.
-            let has_unnamed =
-                listing.as_ref().map_or_else(|| part.has_own_servers(), |listing| listing.is_cut);
-            part.is_approximate |= has_peers && has_unnamed;
+            let has_unlisted_servers =
+                listing.as_ref().map_or_else(|| overview.has_roster_only_states(), |listing| listing.is_cut);
+            overview.is_approximate |= has_peers && has_unlisted_servers;
 
             let is_best =
                 |host: &&ListedHost| best.get(&host.name).is_some_and(|best| std::ptr::eq(*best, *host));
@@ -93,17 +92,17 @@ impl FleetOverview {
             for host in duplicates {
                 let has_other_reason = best.get(&host.name).is_some_and(|best| best.reason != host.reason);
                 if has_other_reason {
-                    part.replace_example(host, &kept);
+                    overview.replace_example(host, &kept);
                 }
-                part.uncount(host);
+                overview.count_as_recorded(host);
             }
-            part.failures.retain(|group| group.hosts > 0);
-            part.problems.retain(|problem| problem.hosts > 0);
+            overview.failures.retain(|group| group.hosts > 0);
+            overview.problems.retain(|problem| problem.hosts > 0);
         }
     }
 
     /// Whether any server is counted in a state that only a roster can give it, such as `waiting` or `failed`.
-    fn has_own_servers(&self) -> bool {
+    fn has_roster_only_states(&self) -> bool {
         HostState::ALL.into_iter().any(|state| !state.is_recorded() && self.counts.of(state) > 0)
     }
 
@@ -111,7 +110,7 @@ impl FleetOverview {
     ///
     /// The server moves to the state of its shared record instead of disappearing, because the merge subtracts the
     /// shared records from this instance's counts, and would otherwise subtract the server a second time.
-    fn uncount(&mut self, host: &ListedHost) {
+    fn count_as_recorded(&mut self, host: &ListedHost) {
         if let Some(recorded) = host.recorded {
             *self.counts.of_mut(recorded) = self.counts.of(recorded).saturating_add(1);
         }

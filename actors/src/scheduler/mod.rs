@@ -128,7 +128,6 @@ impl roster::RosterSettings {
 }
 
 impl SharedRoster {
-    /// Wraps a roster, so that successive schedulers can use it.
     pub fn new(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
@@ -144,8 +143,7 @@ struct RunningAttempt {
     addr: Addr<HostProvisioner>,
     /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the scheduler's thread.
     thread: u64,
-    /// The number of pings since the actor's last answer.
-    unanswered: u32,
+    missed_pings: u32,
     /// Shared with the attempt's actor, which notes its steps and failures there.
     progress: AttemptProgress,
     span: tracing::Span,
@@ -155,7 +153,7 @@ struct RunningAttempt {
 pub struct Scheduler {
     settings: SchedulerSettings,
     /// Which of the roster's successive schedulers this is. Only the latest may start attempts.
-    number: u64,
+    generation: u64,
     /// The running attempts, by their unique number (`AttemptTurn::attempt_id`).
     running: HashMap<u64, RunningAttempt>,
     threads: Vec<HostThread>,
@@ -168,7 +166,7 @@ pub struct Scheduler {
     /// Whether this instance was the leader when the scheduler last looked. Always true without an election.
     was_leading: bool,
     /// Whether the journal has room for the entries of new attempts.
-    room: watch::Receiver<bool>,
+    journal_has_room: watch::Receiver<bool>,
     /// The last count of all servers, including those that only have a record.
     recount: Recount,
     /// Signals that the roster has changed since the last count.
@@ -180,17 +178,17 @@ pub struct Scheduler {
 impl Scheduler {
     pub fn new(settings: SchedulerSettings, notice: ExitNotice) -> Self {
         let was_leading = settings.attempts.run_state.borrow().leading;
-        let room = settings.attempts.journal.room();
+        let journal_has_room = settings.attempts.journal.room();
         Self {
             settings,
-            number: 0,
+            generation: 0,
             running: HashMap::new(),
             threads: Vec::new(),
             next_thread: 0,
             threads_started: 0,
             timer: None,
             was_leading,
-            room,
+            journal_has_room,
             recount: Recount::default(),
             needs_recount: Arc::default(),
             _notice: notice,
@@ -211,7 +209,7 @@ impl Scheduler {
         let mut roster = self.roster();
 
         // A scheduler that was stuck may still handle a message after it has been replaced.
-        if roster.scheduler_generation() != self.number {
+        if roster.scheduler_generation() != self.generation {
             return None;
         }
         // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
@@ -220,17 +218,16 @@ impl Scheduler {
         }
 
         // A pause must not leave a server between `configure` and its restart, so such attempts still start.
-        // `finishes` ignores a pause, but is false on a standby and while the instance stops or drains.
-        if state.finishes()
-            && let Some(turn) = roster.admit_unfinished(now)
+        // `may_finish_attempts` ignores a pause, but is false on a standby and while the instance stops or drains.
+        if state.may_finish_attempts()
+            && let Some(turn) = roster.start_unfinished(now)
         {
             return Some(turn);
         }
         // Servers that have returned to provisioning mode at our request are out of service, so they are provisioned
-        // during a pause too. `has_reprovisions` says that there are such servers, and `starts_helpers` that the rules or the
-        // helper may run for them.
-        if state.has_reprovisions && state.starts_helpers() {
-            return roster.admit_returned(now);
+        // during a pause too.
+        if state.has_reprovisions && state.may_start_helpers() {
+            return roster.start_returned(now);
         }
         None
     }
@@ -239,7 +236,7 @@ impl Scheduler {
     /// change of the roster.
     fn roster_changed(&mut self, ctx: &mut Context<Self>) {
         let now = now();
-        while *self.room.borrow() {
+        while *self.journal_has_room.borrow() {
             let Some(turn) = self.take_next_turn(now) else { break };
             self.start_attempt(turn, ctx);
         }
@@ -261,8 +258,6 @@ impl Scheduler {
             (roster.take_events(), removed)
         };
 
-        // Both events mean that the roster has removed the server: it needs nothing more (`Released`), or it has
-        // disappeared (`AgedOut`).
         for event in events {
             let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
             self.save_server(host);
@@ -271,15 +266,14 @@ impl Scheduler {
             }
         }
 
-        // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
-        // these servers, so it deletes their records, except those whose credentials have an expiry date.
+        // Without a fleet connection or shared records, we learn nothing more about these servers. Only then are their
+        // records deleted, except those whose credentials have an expiry date.
         for host in removed {
             self.tracker().store.release(&host);
         }
     }
 
     fn publish(&self) {
-        // The last full count, adjusted by what has changed in the roster since.
         let counts = self.recount.adjusted_by_roster(self.roster().counts());
         let sees_restarts = self.recount.sees_restarts;
 
@@ -333,23 +327,23 @@ impl Scheduler {
 
     /// Starts waiting attempts when this instance may work again or the journal has room again. Empties the queue
     /// when this instance loses leadership.
-    fn watch(&self, ctx: &mut Context<Self>) {
+    fn watch_run_state_and_journal(&self, ctx: &mut Context<Self>) {
         let mut run_state = self.settings.attempts.run_state.clone();
-        let mut room = self.room.clone();
+        let mut journal_has_room = self.journal_has_room.clone();
         let changed = async move {
             let changed = tokio::select! {
                 changed = run_state.changed() => changed,
-                changed = room.changed() => changed,
+                changed = journal_has_room.changed() => changed,
             };
             changed.is_ok()
         };
 
-        ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
-            if !alive {
+        ctx.spawn(changed.into_actor(self).map(|are_senders_alive, me, ctx| {
+            if !are_senders_alive {
                 return;
             }
 
-            me.room.mark_unchanged();
+            me.journal_has_room.mark_unchanged();
             let leading = me.settings.attempts.run_state.borrow_and_update().leading;
             if me.was_leading && !leading {
                 me.forget_idle();
@@ -357,7 +351,7 @@ impl Scheduler {
             me.was_leading = leading;
 
             me.roster_changed(ctx);
-            me.watch(ctx);
+            me.watch_run_state_and_journal(ctx);
         }));
     }
 
@@ -371,15 +365,12 @@ impl Scheduler {
     /// Takes over the roster, and records the attempts of an earlier scheduler as interrupted.
     fn take_over_roster(&mut self) {
         let store = Arc::clone(&self.tracker().store);
-        // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
         self.roster().reprovisions = OpenReprovisions::new(move |host| store.time_since_reprovision(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();
-            // `recover` requeues the servers whose attempts were running, and increases the scheduler generation, so
-            // that an earlier scheduler can start no more attempts.
             let lost = roster.recover(now());
-            self.number = roster.scheduler_generation();
+            self.generation = roster.scheduler_generation();
             lost
         };
         if !lost.is_empty() {
@@ -409,9 +400,8 @@ impl Actor for Scheduler {
         self.threads_started = self.threads.last().map_or(0, |thread| thread.number);
         self.take_over_roster();
 
-        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
-        // Reconciles the roster with the records and updates `recount`, now and whenever either changes.
-        self.follow_records(ctx);
+        ctx.run_later(self.settings.host_ping_every, Self::ping_attempts);
+        self.keep_recounting(ctx);
 
         // The servers that a standby has restored from its journal are only useful if it becomes the leader soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {
@@ -421,7 +411,7 @@ impl Actor for Scheduler {
             }
         });
 
-        self.watch(ctx);
+        self.watch_run_state_and_journal(ctx);
         self.roster_changed(ctx);
     }
 }

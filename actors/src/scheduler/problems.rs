@@ -18,9 +18,9 @@ use crate::model::reason::FailureReason;
 
 impl Scheduler {
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let mut problems = self.failing_or_pending(now);
+        let mut problems = self.failing_or_pending_problems(now);
         self.add_outstanding_steps(&mut problems);
-        problems.extend(self.unconfirmed());
+        problems.extend(self.unconfirmed_problem());
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
         problems
     }
@@ -32,17 +32,17 @@ impl Scheduler {
     pub(super) fn listing(&self, roster: &Roster) -> HostListing {
         let is_shared = self.tracker().store.is_shared();
         let mut needing_attention = Vec::new();
-        let mut others = Vec::new();
+        let mut without_problem = Vec::new();
 
         self.read_fleet(roster, |fleet| {
-            for host in fleet.listed() {
+            for host in fleet.listed_servers() {
                 let recorded = host.recorded_state().filter(|_| is_shared);
                 let reason = host.problem().map(|(_, reason)| reason).or_else(|| host.reason_of_state());
                 // The other instances already know a healthy server that is in the state of its shared record.
-                let is_news = reason.is_some() || recorded != Some(host.state);
-                let list = if reason.is_some() { &mut needing_attention } else { &mut others };
+                let must_be_listed = reason.is_some() || recorded != Some(host.state);
+                let list = if reason.is_some() { &mut needing_attention } else { &mut without_problem };
                 // A list may take one row more than the limit, so that `is_cut` notices an overflow.
-                if !is_news || list.len() > MAX_LISTED {
+                if !must_be_listed || list.len() > MAX_LISTED {
                     continue;
                 }
 
@@ -59,12 +59,15 @@ impl Scheduler {
             }
         });
 
-        let is_cut = needing_attention.len() + others.len() > MAX_LISTED;
-        HostListing { hosts: needing_attention.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
+        let is_cut = needing_attention.len() + without_problem.len() > MAX_LISTED;
+        HostListing {
+            hosts: needing_attention.into_iter().chain(without_problem).take(MAX_LISTED).collect(),
+            is_cut,
+        }
     }
 
     /// One problem per reason. Unlike the state `retrying`, a problem also lasts while the next attempt runs.
-    fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
+    fn failing_or_pending_problems(&self, now: Instant) -> Vec<Problem> {
         let roster = self.roster();
         let mut groups: BTreeMap<FailureReason, Vec<_>> = BTreeMap::new();
         for (host, entry) in roster.entries() {
@@ -98,7 +101,7 @@ impl Scheduler {
     /// in.
     fn accept_fix(&self, host: &Identity, entry: &RosterEntry) -> Option<String> {
         let admissions = self.tracker().store.admissions()?;
-        let key = entry.shown_key.as_ref();
+        let key = entry.presented_host_key.as_ref();
         if admissions.may_be_removed(host, key) {
             return None;
         }
@@ -114,10 +117,10 @@ impl Scheduler {
         hosts.retain(|host| self.roster().get(host).and_then(RosterEntry::problem).is_none());
         let Some(example) = hosts.first().and_then(|host| self.host(host)) else { return };
 
-        if let Some(known) =
-            problems.iter_mut().find(|known| known.advice.reason == FailureReason::Step.name())
+        if let Some(existing) =
+            problems.iter_mut().find(|existing| existing.advice.reason == FailureReason::Step.name())
         {
-            known.hosts += hosts.len();
+            existing.hosts += hosts.len();
             return;
         }
         let advice = example.failure.map_or_default(|failure| failure.advice);
@@ -131,9 +134,8 @@ impl Scheduler {
 
     /// The problem of the servers that were not seen after their restart. `None` if this instance cannot see
     /// running servers, because it then cannot tell whether they have a problem.
-    fn unconfirmed(&self) -> Option<Problem> {
-        // `recount` caches the number of servers in each state. This saves visiting every server if none is
-        // unconfirmed.
+    fn unconfirmed_problem(&self) -> Option<Problem> {
+        // The last count saves visiting every server if none is unconfirmed.
         if !self.recount.sees_restarts
             || self.recount.adjusted_by_roster(self.roster().counts()).unconfirmed == 0
         {
@@ -141,8 +143,9 @@ impl Scheduler {
         }
 
         let (hosts, first) = self.read_fleet(&self.roster(), |fleet| {
-            let unconfirmed =
-                fleet.listed().filter(|host| host.reason_of_state() == Some(FailureReason::Unconfirmed));
+            let unconfirmed = fleet
+                .listed_servers()
+                .filter(|host| host.reason_of_state() == Some(FailureReason::Unconfirmed));
             let names: Vec<_> = unconfirmed.map(|host| host.name).collect();
             (names.len(), names.into_iter().min().cloned())
         });

@@ -7,9 +7,6 @@
 //!
 //! A failure has a *cause*, which says where the attempt failed (such as `helper`), and a *reason*, which says what
 //! happened (such as `no_reply`). Filters accept either.
-//!
-//! An entry in the state `Left` is that of a server that has left provisioning mode, so its record supplies the
-//! displayed state.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -28,14 +25,14 @@ use crate::admission::NameBinding;
 use crate::host::StopAttempt;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
-use crate::model::failure::{decider, selected_cause};
+use crate::model::failure::{decider, internal_cause_name};
 use crate::model::reason::FailureReason;
 use crate::scheduler::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 
 impl Scheduler {
     /// Everything that operators see of one server, from its roster entry, its running attempt and its record.
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
-        let since = |then: Instant| whole_ms(now.saturating_duration_since(then));
+        let ms_since = |then: Instant| whole_ms(now.saturating_duration_since(then));
 
         let running = match entry.state {
             ServerState::Provisioning { attempt_id, .. } => self.running.get(&attempt_id),
@@ -48,8 +45,8 @@ impl Scheduler {
         let state = shown_state(entry, record.as_ref().map(|record| record.state));
 
         let mut note = None;
-        let mut in_state_ms = since(entry.state.since());
-        let mut last_seen_ms = since(entry.history.last_seen);
+        let mut in_state_ms = ms_since(entry.state.since());
+        let mut last_seen_ms = ms_since(entry.history.last_seen);
         // If the displayed state comes from the record, so do the note and the times. A pending machine that is
         // being rechecked also displays a different state than its entry has, but not because of a record.
         let is_state_from_record = entry.state.name() != Some(state) && !entry.is_rechecking;
@@ -65,10 +62,9 @@ impl Scheduler {
             cause: failure.cause.to_string(),
             error: failure.error.clone(),
             advice: failure.advice(identity),
-            ago_ms: since(failure.at),
+            ago_ms: ms_since(failure.at),
             helper: failure.helper.clone(),
         });
-        // A provider step with `once` that is still to be done from the server's first provisioning.
         let outstanding_step = record.as_ref().and_then(|record| record.outstanding_step.clone());
         let outstanding_step_failure =
             || Some(self.outstanding_step_failure(identity, &outstanding_step?, in_state_ms));
@@ -85,9 +81,9 @@ impl Scheduler {
             failures: entry.history.failures,
             step: step.as_ref().map(|step| step.name.to_string()),
             step_tries: step.as_ref().map(|step| step.tries),
-            in_step_ms: step.map(|step| since(step.began)),
+            in_step_ms: step.map(|step| ms_since(step.began)),
             waited_ms: match entry.state {
-                ServerState::Waiting { since: then, .. } => since(then),
+                ServerState::Waiting { since: then, .. } => ms_since(then),
                 _ => whole_ms(entry.waited),
             },
             retry_in_ms: match entry.state {
@@ -96,7 +92,7 @@ impl Scheduler {
                 }
                 _ => None,
             },
-            first_seen_ms: since(entry.history.first_seen),
+            first_seen_ms: ms_since(entry.history.first_seen),
             last_seen_ms,
             credential: record.and_then(|record| record.credential),
             machine: self.binding_view(identity, entry),
@@ -122,8 +118,8 @@ impl Scheduler {
     /// configured.
     fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
         let NameBinding { key, labels, .. } = self.tracker().store.admissions()?.binding(identity);
-        // `refusal` is why admission last refused the machine, and `shown_key` the host key that it presented then.
-        let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
+        let pending_key =
+            if entry.admission_refusal().is_some() { entry.presented_host_key.as_ref() } else { None };
 
         Some(BindingView {
             key: key.map(|key| key.to_string()),
@@ -134,9 +130,7 @@ impl Scheduler {
 
     /// A short explanation of the server's state, if its record has none.
     fn note(&self, identity: &Identity, entry: &RosterEntry, state: HostState) -> Option<String> {
-        // The words "the rules" or "the helper".
         let decider = decider(self.settings.attempts.helper.is_rules());
-        // `Told`: we sent the server this command. `Reported`: it replied that it is not in provisioning mode.
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
                 let message = self.settings.attempts.journal.shutdown_message(identity);
@@ -153,7 +147,9 @@ impl Scheduler {
             // says that this instance cannot confirm servers.
             ServerState::Left { .. } if self.recount.sees_restarts => crate::servers::NOT_SEEN,
             ServerState::Left { .. } => CANNOT_CONFIRM,
-            _ if state == HostState::Pending => return entry.refusal().map(|refusal| refusal.error.clone()),
+            _ if state == HostState::Pending => {
+                return entry.admission_refusal().map(|refusal| refusal.error.clone());
+            }
             ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
                 Some(failure) if !failure.error.is_empty() => {
                     return Some(format!("deferred by {decider}: {}", failure.error));
@@ -168,7 +164,7 @@ impl Scheduler {
     /// Servers in the states retrying and failed, grouped by cause.
     fn failures(&self, roster: &Roster, now: Instant) -> Vec<FailureGroup> {
         let groups = roster.failing().into_iter().filter_map(|(cause, group)| {
-            let (_, identity) = group.last;
+            let (_, identity) = group.newest;
             Some(FailureGroup {
                 cause: cause.to_owned(),
                 hosts: group.hosts,
@@ -207,7 +203,7 @@ impl Scheduler {
         let ((names, total), shared) = self.read_fleet(&self.roster(), |fleet| {
             (
                 query.select(fleet.servers(query.selects_records())),
-                fleet.shared().filter(query.filter()).count(),
+                fleet.shared_servers().filter(query.filter()).count(),
             )
         });
         let hosts: Vec<_> = names.iter().filter_map(|host| self.host(host)).collect();
@@ -259,7 +255,6 @@ impl Scheduler {
             // If other instances provision the same fleet, the merge needs names in order to count each server once.
             listing: self.tracker().store.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.attempts.helper.is_rules(),
-            // `recount` is the last count of the whole fleet, which is brought up to date with the roster's counts.
             counts: self.recount.adjusted_by_roster(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
@@ -300,7 +295,8 @@ impl Scheduler {
     ) -> RetriedHosts {
         // The `undecided` ones are only counted. They have left changes on other systems that were not
         // undone, so an operator has to retry them one by one.
-        let (hosts, undecided) = self.roster().failing_for(selected_cause(cause), before, limit);
+        let (hosts, undecided) =
+            self.roster().select_for_bulk_retry(internal_cause_name(cause), before, limit);
         for identity in &hosts {
             self.requeue(identity);
         }
@@ -316,7 +312,7 @@ impl Scheduler {
         identity: &Identity,
         ctx: &mut Context<Self>,
     ) -> Option<BindingView> {
-        let is_pending = self.roster().get(identity).is_some_and(|entry| entry.refusal().is_some());
+        let is_pending = self.roster().get(identity).is_some_and(|entry| entry.admission_refusal().is_some());
         if !is_pending {
             return None;
         }
@@ -332,13 +328,12 @@ impl Scheduler {
     /// has checked it. Returns false if the server is unknown.
     fn requeue(&self, identity: &Identity) -> bool {
         let mut roster = self.roster();
-        // True if there was such a step. The journal then records the operator's decision as `Decided`.
-        let decided = roster.mark_steps_checked(identity);
+        let had_unchecked_steps = roster.mark_steps_checked(identity);
         let is_known = roster.retry(identity, now());
         drop(roster);
 
         let context = &self.settings.attempts;
-        if decided {
+        if had_unchecked_steps {
             context.journal.add_step(identity, &LedgerRecord::Decided);
             context.recorder.step_recorded(identity.as_str(), &LedgerRecord::Decided, &Ledger::default());
         }
@@ -365,7 +360,7 @@ impl Scheduler {
             .map(|(host, _)| host.clone())
             .collect();
         for host in hidden {
-            self.remove_unless_at_work(&host);
+            self.remove_unless_in_progress(&host);
         }
         self.roster_changed(ctx);
     }
@@ -406,10 +401,9 @@ impl Scheduler {
 
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.attempts;
-            // True if the server had a stored record.
-            let had_credential = if keeps_record { false } else { context.tracker.store.forget(identity) };
+            let had_record = if keeps_record { false } else { context.tracker.store.forget(identity) };
             let had_history = context.journal.forget(identity);
-            if had_history || had_credential {
+            if had_history || had_record {
                 outcome = ForgetOutcome::Forgotten;
             }
         }

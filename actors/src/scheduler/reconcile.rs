@@ -4,8 +4,6 @@
 //! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
 //! confirmed leave the queue. In the other direction, records learn about outstanding `once` steps. Each pass
 //! depends only on current state, so it can be repeated at any time.
-//!
-//! A `once` step is a provider step that runs only one time for each server, whichever instance provisions it.
 
 use quartermaster_proto::choria::Identity;
 
@@ -30,13 +28,12 @@ impl Scheduler {
 
         let roster = self.roster();
         for (host, entry) in roster.entries().filter(|(_, entry)| entry.may_have_outstanding_steps()) {
-            // The record has no `once` steps yet, and its latest change is not from another instance. The *ledger* is
-            // this instance's list of the steps that have run.
+            // The record has no `once` steps yet, and its latest change is not from another instance.
             if let Some(log) = &entry.steps
                 && store.once_steps(host).is_none()
                 && store.is_changed_here(host)
             {
-                self.settings.attempts.note_ledger(host, &log.ledger());
+                self.settings.attempts.copy_ledger_to_record(host, &log.ledger());
             }
         }
     }
@@ -52,7 +49,6 @@ impl Scheduler {
             return;
         }
 
-        // `served_for` is `Some` if the server was seen to come up, and was not changed or lost after that.
         let has_come_up = |host: &Identity| store.served_for(host).is_some() && store.is_changed_here(host);
         let confirmed: Vec<_> = self
             .roster()
@@ -64,7 +60,7 @@ impl Scheduler {
         let now = self.clocks().now;
         for host in confirmed {
             // Marks the server as in service, as if its `restart` had been answered now.
-            self.roster().serve(&host, Departure::Told(LastCommand::Restart), now, now);
+            self.roster().mark_in_service(&host, Departure::Told(LastCommand::Restart), now, now);
             self.save_server(&host);
         }
     }
@@ -85,7 +81,7 @@ impl Scheduler {
             .collect();
 
         for host in superseded {
-            self.remove_unless_at_work(&host);
+            self.remove_unless_in_progress(&host);
         }
     }
 
@@ -94,7 +90,7 @@ impl Scheduler {
         let store = &self.tracker().store;
         // The server was told to restart, and this instance has no work left for it. Such a server was configured
         // or was in service, so it had a record. If that record is gone, an operator has forgotten the server.
-        if entry.is_only_history() {
+        if entry.has_left_without_open_work() {
             return store.is_forgotten(host);
         }
 
@@ -131,12 +127,12 @@ impl Scheduler {
             // The server stays if this instance still has to restart it, or to undo steps on other systems.
             // Outstanding steps don't keep it: they belong to its record, which is gone or has moved to another
             // name.
-            let may_go = self
+            let can_be_removed = self
                 .roster()
                 .get(host)
                 .is_some_and(|entry| entry.has_no_unfinished_work() || entry.may_have_outstanding_steps());
-            if may_go {
-                self.remove_unless_at_work(host);
+            if can_be_removed {
+                self.remove_unless_in_progress(host);
             }
         }
     }

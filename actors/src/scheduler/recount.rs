@@ -38,14 +38,14 @@ impl Recount {
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);
         // The roster counts servers that were shut down as deferred. The recount has counted those with an absent
         // record as absent instead (see `shown_state`), so the difference is their number.
-        let retired = self.roster.deferred.saturating_sub(self.all.deferred);
+        let shut_down_and_absent = self.roster.deferred.saturating_sub(self.all.deferred);
 
         Counts {
             // The states that depend on records come from the recount, and the others from the roster.
             restarting: self.all.restarting + newly_left,
             serving: self.all.serving,
             unconfirmed: self.all.unconfirmed,
-            deferred: current.deferred.saturating_sub(retired),
+            deferred: current.deferred.saturating_sub(shut_down_and_absent),
             absent: self.all.absent,
             ..current
         }
@@ -54,13 +54,13 @@ impl Recount {
 
 impl Scheduler {
     /// Reconciles and recounts the fleet now, and again whenever the roster or a record has changed.
-    pub(super) fn follow_records(&mut self, ctx: &mut Context<Self>) {
+    pub(super) fn keep_recounting(&mut self, ctx: &mut Context<Self>) {
         let began = tokio::time::Instant::now();
         // Subscribe first, so that a change during the count causes another count.
         let mut record_changes = self.tracker().store.changes();
 
         self.reconcile();
-        self.recount = self.count();
+        self.recount = self.count_fleet();
         self.publish();
 
         let pause = (began.elapsed() * RECOUNT_PAUSE_FACTOR).max(RECOUNT_EVERY);
@@ -73,18 +73,18 @@ impl Scheduler {
             }
         };
 
-        ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.follow_records(ctx)));
+        ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.keep_recounting(ctx)));
     }
 
-    fn count(&self) -> Recount {
+    fn count_fleet(&self) -> Recount {
         let (mut all, mut shared) = (Counts::default(), Counts::default());
         let roster_counts = {
             let roster = self.roster();
             self.read_fleet(&roster, |fleet| {
-                for server in fleet.listed() {
+                for server in fleet.listed_servers() {
                     *all.of_mut(server.state) += 1;
                 }
-                for server in fleet.shared() {
+                for server in fleet.shared_servers() {
                     *shared.of_mut(server.state) += 1;
                 }
             });

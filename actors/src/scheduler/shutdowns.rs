@@ -50,11 +50,10 @@ impl Scheduler {
         HostPage { next: query.next(&hosts), hosts, total, ..HostPage::default() }
     }
 
-    /// The server as `hosts` shows it anyway (`self.host`), with the shutdown as its result and note.
+    /// The server as `hosts` shows it anyway, with the shutdown as its result and note.
     fn view_of_shutdown(&self, shutdown: &HostShutdown) -> HostView {
         let ago_ms = age_ms(shutdown.at_ms, self.clocks().wall_ms);
-        // The view of a server that neither the roster nor the records know.
-        let gone = || HostView {
+        let unknown_server = || HostView {
             attempt: 1,
             in_state_ms: ago_ms,
             first_seen_ms: ago_ms,
@@ -65,7 +64,7 @@ impl Scheduler {
         HostView {
             result: Some(AttemptResult::ShutDown),
             note: Some(self.shutdown_note(shutdown.message.as_deref())),
-            ..self.host(&shutdown.name).unwrap_or_else(gone)
+            ..self.host(&shutdown.name).unwrap_or_else(unknown_server)
         }
     }
 

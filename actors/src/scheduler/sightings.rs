@@ -6,9 +6,6 @@
 //!
 //! Events can be forged, so the roster never concludes from one that a server is in service. A `Serves` event is
 //! passed to `servers`, which pings the server, and reports `Confirmed` when it has confirmed the server.
-//!
-//! A server's roster entry is `Waiting` in the queue, `Provisioning` during an attempt, and `Left` once the server has
-//! left provisioning mode. Its *record* is separate, and belongs to `servers`.
 
 use std::time::{Duration, Instant};
 
@@ -27,15 +24,15 @@ impl Scheduler {
         let has_changed = match seen {
             SeenHost::Started(host, event, stamp) => {
                 let unix_seconds = (self.settings.attempts.wall_ms)().div_euclid(1000);
-                self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
+                self.handle_sighting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
             // A server that was told to reprovision or to update has answered a ping in provisioning mode.
             SeenHost::Returned(host) if self.note_arrival_if_responsible(&host) => {
-                self.roster().returned(&host, now);
+                self.roster().note_returned(&host, now);
                 true
             }
             SeenHost::Answered(host) | SeenHost::Returned(host) => {
-                self.seen_waiting(&host, Sighting::Answered, now)
+                self.handle_sighting(&host, Sighting::Answered, now)
             }
             SeenHost::ReprovisionSent(host) => {
                 if self.note_arrival_if_responsible(&host) {
@@ -51,13 +48,13 @@ impl Scheduler {
                 self.tracker().fleet_scan.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
             }
-            SeenHost::Confirmed(host) => self.confirmed(&host, now),
-            SeenHost::Elsewhere(host) => self.remove_unless_at_work(&host),
+            SeenHost::Confirmed(host) => self.handle_confirmation(&host, now),
+            SeenHost::Elsewhere(host) => self.remove_unless_in_progress(&host),
             // Another instance is provisioning the server or will retry it, so this one stops listing it.
-            SeenHost::RetriedElsewhere(host) => self.roster().retried_elsewhere(&host),
+            SeenHost::RetriedElsewhere(host) => self.roster().hide_retried_elsewhere(&host),
             SeenHost::InstanceGone => {
                 // Failing servers were hidden here while another instance retried and listed them.
-                self.roster().show_all();
+                self.roster().unhide_all();
                 true
             }
         };
@@ -75,7 +72,7 @@ impl Scheduler {
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
-    fn seen_waiting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
+    fn handle_sighting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
         let recorder = &self.settings.attempts.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.note_arrival_if_responsible(host) {
@@ -85,7 +82,7 @@ impl Scheduler {
                 self.roster().get(host).is_some_and(RosterEntry::may_have_outstanding_steps);
             if has_outstanding_steps {
                 // Queues the server with priority, unless it is in an attempt or has to wait for a retry.
-                self.roster().returned(host, now);
+                self.roster().note_returned(host, now);
                 return true;
             }
             self.roster().reprovision_requested(host, now);
@@ -133,7 +130,7 @@ impl Scheduler {
     }
 
     /// Handles a server whose record has become `serving`. Returns whether the roster has changed.
-    fn confirmed(&mut self, host: &Identity, now: Instant) -> bool {
+    fn handle_confirmation(&mut self, host: &Identity, now: Instant) -> bool {
         // What the journal has to follow: the entry's state, and whether the next attempt would only finish an
         // interrupted one.
         let saved_state =
@@ -181,24 +178,26 @@ impl Scheduler {
             return false;
         }
 
-        self.remove_unless_at_work(host)
+        self.remove_unless_in_progress(host)
     }
 
     /// Removes a server that no longer needs this instance, unless an attempt here is already at work on it.
     /// Returns false if the server is not in the roster.
-    pub(super) fn remove_unless_at_work(&mut self, host: &Identity) -> bool {
+    pub(super) fn remove_unless_in_progress(&mut self, host: &Identity) -> bool {
         if self.roster().get(host).is_none() {
             return false;
         }
 
-        // The number of an attempt that was still waiting for the server's first answer, and is now obsolete.
-        let ended = self.roster().provisioned_elsewhere(host);
-        if let Some(attempt_id) = ended
+        let obsolete_attempt = self.roster().remove_provisioned_elsewhere(host);
+        if let Some(attempt_id) = obsolete_attempt
             && let Some(running) = self.running.remove(&attempt_id)
         {
             running.addr.do_send(StopAttempt);
             // The server never answered this attempt, so the attempt is left out of its history.
-            self.settings.attempts.journal.change(|journal| journal.drop_vanished(host.clone(), attempt_id));
+            self.settings
+                .attempts
+                .journal
+                .change(|journal| journal.drop_unanswered_attempt(host.clone(), attempt_id));
         }
 
         self.save_server(host);

@@ -92,18 +92,17 @@ pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> Hos
     }
 
     match entry.state {
-        // `serves`: the server has left provisioning mode during its attempt, which only waits for a lost reply.
-        ServerState::Provisioning { serves: true, .. } => match record {
+        // The server has left provisioning mode during its attempt, which only waits for a lost reply.
+        ServerState::Provisioning { is_in_service: true, .. } => match record {
             Some(HostState::Serving) => HostState::Serving,
             _ => HostState::Provisioning,
         },
-        // A server that was shut down is shown as deferred. If we had reprovisioned it first, it is *retired* and its
-        // record says absent, which is shown instead.
+        // A server that was shut down is shown as deferred. If we had reprovisioned it first, its record says absent,
+        // which is shown instead.
         ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => match record {
             Some(HostState::Absent) => HostState::Absent,
             _ => HostState::Deferred,
         },
-        // `name` is `None` for a server that has left provisioning mode.
         state => state.name().or(record).unwrap_or(HostState::Unconfirmed),
     }
 }
@@ -126,7 +125,7 @@ impl Fleet<'_> {
     }
 
     /// The servers that operators see by default.
-    pub(super) fn listed(&self) -> impl Iterator<Item = ServerSummary<'_>> {
+    pub(super) fn listed_servers(&self) -> impl Iterator<Item = ServerSummary<'_>> {
         self.servers(false)
     }
 
@@ -147,7 +146,7 @@ impl Fleet<'_> {
     }
 
     /// The records that other instances have too, with nothing but their own state.
-    pub(super) fn shared(&self) -> impl Iterator<Item = ServerSummary<'_>> {
+    pub(super) fn shared_servers(&self) -> impl Iterator<Item = ServerSummary<'_>> {
         let records = self.are_records_shared.then(|| self.records()).into_iter().flatten();
         records.map(|server| ServerSummary { has_outstanding_step: false, ..server })
     }

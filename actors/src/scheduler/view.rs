@@ -48,17 +48,18 @@ pub struct HostPage {
 
 impl HostPage {
     /// Adds the pages of other instances for the same query.
-    pub fn join(&mut self, others: Vec<Self>, query: &HostQuery) {
+    pub fn join(&mut self, other_pages: Vec<Self>, query: &HostQuery) {
         // The number of instances with matches beyond the shared records. If there are several, they may have counted
         // the same server.
-        let with_own_hosts = others.iter().chain([&*self]).filter(|page| page.total != page.shared).count();
+        let pages_with_own_hosts =
+            other_pages.iter().chain([&*self]).filter(|page| page.total != page.shared).count();
         let mut total = self.total;
         let mut shared = 0_usize;
-        let mut is_whole = query.after.is_none() && self.next.is_none();
-        for other in others {
+        let mut has_all_matches = query.after.is_none() && self.next.is_none();
+        for other in other_pages {
             total = total.saturating_add(other.total);
             shared = shared.saturating_add(other.shared);
-            is_whole &= other.next.is_none();
+            has_all_matches &= other.next.is_none();
             self.hosts.extend(other.hosts);
         }
 
@@ -67,9 +68,9 @@ impl HostPage {
 
         // If the pages hold all matches, count them. Otherwise subtract the shared records, which every
         // instance has counted.
-        self.total = if is_whole { self.hosts.len() } else { total.saturating_sub(shared) };
+        self.total = if has_all_matches { self.hosts.len() } else { total.saturating_sub(shared) };
 
-        self.is_approximate = !is_whole && with_own_hosts > 1;
+        self.is_approximate = !has_all_matches && pages_with_own_hosts > 1;
         self.hosts.truncate(query.page_size());
         self.next = query.next(&self.hosts);
     }

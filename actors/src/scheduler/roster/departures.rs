@@ -2,17 +2,9 @@
 //! again, `reappearance` decides whether the answer is merely late, the restart has failed, or the machine was
 //! reinstalled.
 //!
-//! Such a server has the state `Left`, whose `Departure` says how we know: the server was `Told` to restart, update,
-//! shut down or reprovision, it `Reported` to an attempt that it is no longer in provisioning mode, or it `Vanished`
-//! after an attempt that may have configured it.
-//!
 //! The stored records in `servers` track whether a server came into service. The roster keeps the server's history for
 //! a day. It keeps the provider steps for `confirm_within`, the time that a server has to come up, because they must be
 //! undone if the server returns instead.
-//!
-//! An attempt can leave work for the next attempt in the entry's `commitment`: to continue where it was interrupted
-//! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` abandons the former and has any steps
-//! undone, while `finish_steps` makes the steps final by dropping their log.
 
 use std::time::{Duration, Instant};
 
@@ -47,13 +39,13 @@ pub struct Confirmation {
 /// What it means that a server answers in provisioning mode after it has left.
 enum Reappearance {
     /// The server has not carried out its last command yet, or the answer was sent before it did.
-    Leaving,
+    StillLeaving,
     /// The server was expected back, or its interrupted attempt has to be finished.
-    Continues,
+    Expected,
     /// The restart did not bring the server into service.
     CameBack,
     /// The server was reinstalled, or somebody else has reprovisioned it.
-    New,
+    Reinstalled,
 }
 
 impl Roster {
@@ -61,11 +53,10 @@ impl Roster {
     /// `began` is the start of its attempt.
     pub(super) fn depart(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         if let Some(entry) = self.hosts.get_mut(identity) {
-            // Clear the server's failures, and any response of the helper that was kept for a later attempt.
-            entry.succeed();
+            entry.clear_failures();
             entry.reply = None;
             // A startup event or a confirmation from an earlier departure says nothing about this one.
-            entry.announced_return = None;
+            entry.return_announced_at = None;
             entry.is_confirmed = false;
         }
         self.set_left(identity, how, began, now);
@@ -77,13 +68,13 @@ impl Roster {
         let has_steps = self.hosts.get(identity).is_some_and(|entry| entry.steps.is_some());
         // Provider steps become final, and a server that was shut down is dropped, after the time that a server has
         // to come up. See `handle_departure_timeout`.
-        let wait = match how {
+        let keep_for = match how {
             Departure::Told(command) if has_steps || command == LastCommand::ShutDown => {
                 self.settings.confirm_within
             }
             _ => KEEP_DEPARTED,
         };
-        self.set(identity, ServerState::Left { how, since, began }, Some(since + wait));
+        self.set_state(identity, ServerState::Left { how, since, began }, Some(since + keep_for));
 
         self.departed.push_back((since, identity.clone()));
         if self.departed.len() > MAX_DEPARTED {
@@ -113,13 +104,13 @@ impl Roster {
             return self.release(identity);
         }
 
-        self.finish_steps(identity);
-        self.schedule(identity, since + KEEP_DEPARTED);
+        self.drop_step_log(identity);
+        self.set_timeout(identity, since + KEEP_DEPARTED);
     }
 
     /// Removes a server that has left, and makes its provider steps final.
     fn release(&mut self, identity: &Identity) {
-        self.finish_steps(identity);
+        self.drop_step_log(identity);
         self.remove(identity);
         self.events.push(RosterEvent::Released(identity.clone()));
     }
@@ -133,7 +124,7 @@ impl Roster {
         // The server is in service, but the provider steps after `configure` may not have run. Another attempt
         // finishes them.
         if entry.may_have_outstanding_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
-            self.finish_steps_in_service(identity, now);
+            self.enqueue_to_finish_steps(identity, now);
             return None;
         }
 
@@ -151,25 +142,31 @@ impl Roster {
                 *began
             }
             // The attempt is still running, so this is only noted for its end.
-            ServerState::Provisioning { serves, .. } if may_have_left => {
-                *serves = true;
+            ServerState::Provisioning { is_in_service, .. } if may_have_left => {
+                *is_in_service = true;
                 return None;
             }
             _ => return None,
         };
 
-        self.serve(identity, Departure::Told(LastCommand::Restart), began, now);
+        self.mark_in_service(identity, Departure::Told(LastCommand::Restart), began, now);
         if was_confirmed { None } else { Some(now.saturating_duration_since(began)) }
     }
 
     /// Marks a server as in service, and discards all work that was left for it.
-    pub(crate) fn serve(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
-        self.finish_steps(identity);
+    pub(crate) fn mark_in_service(
+        &mut self,
+        identity: &Identity,
+        how: Departure,
+        began: Instant,
+        now: Instant,
+    ) {
+        self.drop_step_log(identity);
 
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         // No later attempt has to finish or undo anything.
         entry.commitment.set(None);
-        entry.announced_return = None;
+        entry.return_announced_at = None;
 
         if !matches!(entry.state, ServerState::Left { how: known, .. } if known == how) {
             self.depart(identity, how, began, now);
@@ -185,11 +182,11 @@ impl Roster {
     /// continue. An entry that is not `Left` already treats the server as in provisioning mode, and stays as it is.
     pub(crate) fn reprovision_requested(&mut self, identity: &Identity, now: Instant) {
         match self.hosts.get(identity).map(|entry| entry.state) {
-            // Without `answered`, the server would count as known only from a startup event, which anyone can send.
-            None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
+            // Without `has_answered`, the server would count as known only from a startup event, which anyone can send.
+            None => self.insert(identity, RosterEntry { has_answered: true, ..RosterEntry::new(now) }),
             Some(ServerState::Left { .. }) => {
-                self.finish_steps(identity);
-                self.change(identity, RosterEntry::drop_resume);
+                self.drop_step_log(identity);
+                self.change_entry(identity, RosterEntry::discard_interrupted_attempt);
             }
             Some(_) => return,
         }
@@ -202,12 +199,12 @@ impl Roster {
     /// Each ping that the server answers there leads to this call, which normally queues it with priority. The server
     /// is out of service, so a retry delay that began before the reprovision request is skipped. A delay that began
     /// after the request is at most 30 s, and is not cut short.
-    pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
+    pub(crate) fn note_returned(&mut self, identity: &Identity, now: Instant) {
         self.reprovision_requested(identity, now);
         let requested_ago = self.reprovisions.requested_ago(identity).unwrap_or_default();
-        self.change(identity, |entry| {
+        self.change_entry(identity, |entry| {
             entry.history.last_seen = now;
-            entry.answered = true;
+            entry.has_answered = true;
         });
 
         let Some(entry) = self.hosts.get(identity) else { return };
@@ -220,16 +217,18 @@ impl Roster {
             _ if entry.needs_operator() && entry.must_undo() => {}
             // A machine that was just refused admission would otherwise be tried again after each ping.
             ServerState::Pending { .. }
-                if entry.refusal().is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
+                if entry
+                    .admission_refusal()
+                    .is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
             _ => self.enqueue(identity, now, Priority::Returned),
         }
     }
 
-    /// Handles the discovery reply of a server that has left. Returns `None` if the reply means nothing yet.
-    /// `random` varies the delay of a retry.
+    /// Handles the discovery reply of a server that has left. Returns `None` if the reply means nothing yet. `random`
+    /// is the jitter of a retry.
     ///
     /// `unseen_for` is the time since the server's previous sighting.
-    pub(super) fn reappeared(
+    pub(super) fn handle_reappearance(
         &mut self,
         identity: &Identity,
         confirmation: Confirmation,
@@ -239,21 +238,21 @@ impl Roster {
     ) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let reappearance = entry.reappearance(confirmation, unseen_for, self.settings.confirm_within, now);
-        entry.announced_return = None;
+        entry.return_announced_at = None;
 
         let priority = match reappearance {
-            Reappearance::Leaving => return None,
-            Reappearance::Continues => Priority::Retry,
-            Reappearance::New => {
-                entry.drop_resume();
+            Reappearance::StillLeaving => return None,
+            Reappearance::Expected => Priority::Retry,
+            Reappearance::Reinstalled => {
+                entry.discard_interrupted_attempt();
                 Priority::Answered
             }
             Reappearance::CameBack => {
-                entry.drop_resume();
+                entry.discard_interrupted_attempt();
                 let began = entry.state.since();
                 let attempt = entry.attempt();
                 let failure = AttemptFailure::of(&AttemptError::CameBack, now);
-                let retry_in = self.fail(identity, began, failure, random);
+                let retry_in = self.retry_or_give_up(identity, began, failure, random);
                 return Some(SightingOutcome::CameBack { attempt, retry_in });
             }
         };
@@ -285,7 +284,8 @@ impl RosterEntry {
     ///
     /// After its command, a server usually still answers for `RESTART_GRACE` (15 s) or `UPDATE_GRACE` (10 s). In the
     /// usual case, the server was told to restart, is not confirmed, and has sent no startup event. Its answer then
-    /// means `Leaving` during `confirm_within`, `CameBack` for a further `COMES_BACK_WITHIN`, and `New` after that.
+    /// means `StillLeaving` during `confirm_within`, `CameBack` for a further `COMES_BACK_WITHIN`, and `Reinstalled`
+    /// after that.
     ///
     /// A server that may be configured can seem to disappear while its broker is suspended. So if it was unseen for
     /// less than `UNFINISHED_GRACE` (15 min), its interrupted attempt continues, and it is not configured afresh.
@@ -296,12 +296,12 @@ impl RosterEntry {
         confirm_within: Duration,
         now: Instant,
     ) -> Reappearance {
-        use Reappearance::{CameBack, Continues, Leaving, New};
+        use Reappearance::{CameBack, Expected, Reinstalled, StillLeaving};
 
-        let ServerState::Left { how, since, .. } = self.state else { return Leaving };
+        let ServerState::Left { how, since, .. } = self.state else { return StillLeaving };
         let left_for = now.saturating_duration_since(since);
         // How long after leaving the server announced a start in provisioning mode.
-        let started_after = self.announced_return.map(|at| at.saturating_duration_since(since));
+        let started_after = self.return_announced_at.map(|at| at.saturating_duration_since(since));
         // The last attempt may have configured the server, and the server has not been gone for long.
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
         // The server has not been seen to start again, so it may still come up and need what its steps have
@@ -309,18 +309,16 @@ impl RosterEntry {
         let may_need_steps = self.may_rely_on_steps() && started_after.is_none();
 
         match (how, confirmation.served_for, started_after) {
-            (Departure::Told(LastCommand::ShutDown), ..) => Leaving,
-            (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => Leaving,
-            (Departure::Told(LastCommand::Update | LastCommand::Reprovision), ..) => Continues,
+            (Departure::Told(LastCommand::ShutDown), ..) => StillLeaving,
+            (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => StillLeaving,
+            (Departure::Told(LastCommand::Update | LastCommand::Reprovision), ..) => Expected,
 
             // The server has been in service. The answer may have been sent before that.
-            (_, Some(served_for), None) if served_for.min(left_for) < RESTART_GRACE => Leaving,
-            // `Reported`: the server told its attempt that it was already in service.
-            (_, Some(_), _) | (Departure::Reported, ..) => New,
+            (_, Some(served_for), None) if served_for.min(left_for) < RESTART_GRACE => StillLeaving,
+            (_, Some(_), _) | (Departure::Reported, ..) => Reinstalled,
 
-            // `Vanished`: the server disappeared after an attempt that may have configured it.
-            (Departure::Vanished, ..) if is_unfinished || may_need_steps => Continues,
-            (Departure::Vanished, ..) => New,
+            (Departure::Vanished, ..) if is_unfinished || may_need_steps => Expected,
+            (Departure::Vanished, ..) => Reinstalled,
 
             // From here on, the server was told to restart and is not confirmed.
             //
@@ -331,13 +329,13 @@ impl RosterEntry {
                     && !confirmation.sees_restarts
                     && !self.must_continue() =>
             {
-                New
+                Reinstalled
             }
             // The `restart` request got no reply, and evidently did not reach the server.
-            (_, None, None) if is_unfinished && left_for >= RESTART_GRACE => Continues,
-            (_, None, None) if left_for < confirm_within.max(RESTART_GRACE) => Leaving,
+            (_, None, None) if is_unfinished && left_for >= RESTART_GRACE => Expected,
+            (_, None, None) if left_for < confirm_within.max(RESTART_GRACE) => StillLeaving,
             (_, None, _) if left_for < confirm_within + COMES_BACK_WITHIN => CameBack,
-            (_, None, _) => New,
+            (_, None, _) => Reinstalled,
         }
     }
 }

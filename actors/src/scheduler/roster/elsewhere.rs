@@ -20,7 +20,7 @@ impl RosterEntry {
     /// Such an attempt can be dropped if another instance turns out to have configured the server.
     pub(crate) fn awaits_first_answer(&self) -> bool {
         let is_silent =
-            matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Talking);
+            matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Answered);
         is_silent && self.has_no_unfinished_work()
     }
 
@@ -29,7 +29,7 @@ impl RosterEntry {
     ///
     /// Such a server has had a record. So if the record is gone, an operator has forgotten the server, and the entry
     /// can be removed too.
-    pub(crate) fn is_only_history(&self) -> bool {
+    pub(crate) fn has_left_without_open_work(&self) -> bool {
         let ServerState::Left { how, .. } = self.state else { return false };
         let was_restarted = matches!(
             how,
@@ -53,11 +53,11 @@ impl Roster {
     ///
     /// Returns the number of the attempt that was still waiting for the server, if any. The caller must stop that
     /// attempt.
-    pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
+    pub(crate) fn remove_provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
         let entry = self.hosts.get(identity)?;
-        let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
-            if phase == ContactPhase::Talking || entry.commitment.resume().is_some());
-        if is_at_work {
+        let is_in_progress = matches!(entry.state, ServerState::Provisioning { phase, .. }
+            if phase == ContactPhase::Answered || entry.commitment.resume().is_some());
+        if is_in_progress {
             return None;
         }
 
@@ -67,12 +67,11 @@ impl Roster {
     }
 
     /// Hides a server because another instance has tried it. Returns false if that changes nothing.
-    pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
+    pub(crate) fn hide_retried_elsewhere(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         let has_left = matches!(entry.state, ServerState::Left { .. });
-        // Only this instance knows of an undo that has begun, or of steps whose retries have ended (`needs_operator`),
-        // so it has to keep showing such a server. Otherwise, a server is hidden while it waits for its next attempt
-        // (`is_idle`).
+        // Only this instance knows of an undo that has begun, or of steps whose retries have ended, so it has to keep
+        // showing such a server. Otherwise, a server is hidden while it waits for its next attempt.
         let has_begun_undo =
             entry.steps.as_ref().is_some_and(|log| log.look(|ledger| ledger.undo_reason().is_some()));
         let is_stuck = has_begun_undo || entry.needs_operator();
@@ -85,9 +84,7 @@ impl Roster {
             entry.is_hidden = true;
             *self.hidden.of_mut(state) += 1;
 
-            // `hidden` and `rechecking` count entries by state, the latter for pending machines whose admission is
-            // being checked again. Both are subtracted from the roster's count for that state, so an entry must not be
-            // in both.
+            // Both `hidden` and `rechecking` are subtracted from the roster's counts, so an entry must not be in both.
             if entry.is_rechecking {
                 entry.is_rechecking = false;
                 *self.rechecking.of_mut(state) -= 1;
@@ -97,7 +94,7 @@ impl Roster {
     }
 
     /// Reports all servers again, because the instance that has tried them last may be gone.
-    pub(crate) fn show_all(&mut self) {
+    pub(crate) fn unhide_all(&mut self) {
         for entry in self.hosts.values_mut() {
             entry.is_hidden = false;
         }

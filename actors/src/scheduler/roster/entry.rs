@@ -30,8 +30,7 @@ pub enum ContactPhase {
     /// The server did not answer soon. The attempt keeps waiting, but no longer counts against the concurrency
     /// limit `in_flight`.
     Silent,
-    /// The server has answered.
-    Talking,
+    Answered,
 }
 
 /// How a server left provisioning mode.
@@ -57,7 +56,7 @@ pub enum ServerState {
         since: Instant,
         phase: ContactPhase,
         /// The server has been seen in service since the start of the attempt. This takes effect when the attempt ends.
-        serves: bool,
+        is_in_service: bool,
     },
     /// The server has left provisioning mode, or is about to. Its record in `crate::servers` says whether it came
     /// into service. `began` is the start of its attempt.
@@ -115,9 +114,6 @@ impl ServerState {
     }
 }
 
-// An `AttemptFailure` says why an attempt did not provision its server. It has the time of that attempt (`at`), and
-// that of the first attempt in a row with the same cause (`since`). Deferrals and refused admissions are stored in the
-// same form, and are told apart by their `cause`.
 impl AttemptFailure<Instant> {
     /// The cause under which the helper's message for a deferral is stored. A deferral is not a failure and
     /// is not shown as one.
@@ -152,7 +148,7 @@ pub struct RosterEntry {
     /// Failures and sightings, which the journal saves with the state.
     pub history: ServerHistory<Instant>,
     /// The host key that the machine presented when it was last found pending.
-    pub shown_key: Option<MachineKey>,
+    pub presented_host_key: Option<MachineKey>,
     /// Time in the queue before the latest attempt.
     pub waited: Duration,
     /// The helper's response, kept for the next attempt while another provisioner holds Choria's provisioning lock on
@@ -163,7 +159,7 @@ pub struct RosterEntry {
     /// The log of provider steps, until they are finished or undone.
     pub steps: Option<StepLog>,
     /// True if the roster's count of servers with steps to undo (`Counts::pending_undo`) includes this one.
-    pub(super) counted: bool,
+    pub(super) is_in_pending_undo: bool,
     /// Another instance has tried the server more recently, and reports it. See `elsewhere.rs`.
     pub is_hidden: bool,
     /// The machine is pending, and is queued or in an attempt to recheck its admission. Operators still see it as
@@ -171,12 +167,12 @@ pub struct RosterEntry {
     pub is_rechecking: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
-    /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it,
-    /// and anyone could have sent that.
-    pub(super) answered: bool,
+    /// Whether the server has answered discovery or a call. Otherwise, only a startup event is known of it, and anyone
+    /// could have sent that.
+    pub(super) has_answered: bool,
     /// When a startup event said that the server is back in provisioning mode after its restart. Because
     /// events can be forged, this only counts once the server answers discovery.
-    pub(super) announced_return: Option<Instant>,
+    pub(super) return_announced_at: Option<Instant>,
     /// The server has been seen in service since it last left. A ping and a startup event may both report that.
     pub(super) is_confirmed: bool,
 }
@@ -187,17 +183,17 @@ impl RosterEntry {
         Self {
             state: ServerState::Left { how: Departure::Vanished, since: now, began: now },
             history: ServerHistory::new(now),
-            shown_key: None,
+            presented_host_key: None,
             waited: Duration::ZERO,
             reply: None,
             commitment: Commitment::default(),
             steps: None,
-            counted: false,
+            is_in_pending_undo: false,
             is_hidden: false,
             is_rechecking: false,
             due: None,
-            answered: false,
-            announced_return: None,
+            has_answered: false,
+            return_announced_at: None,
             is_confirmed: false,
         }
     }
@@ -209,7 +205,7 @@ impl RosterEntry {
 
     /// Whether the attempt is making the first call to a server that is known only from its startup event.
     pub(super) const fn is_first_contact(&self) -> bool {
-        !self.answered
+        !self.has_answered
             && matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Contacting, .. })
     }
 
@@ -222,9 +218,9 @@ impl RosterEntry {
 
     /// Whether a startup event is a repetition of the newest one seen, or is older than that one.
     ///
-    /// `event` is the digest of the event's ID, and `stamp` is its time by the server's clock.
-    pub(super) fn has_seen(&self, event: u64, stamp: i64) -> bool {
-        self.history.newest_event.is_some_and(|(known, newest)| known == event || stamp < newest)
+    /// `stamp` is the event's time by the server's clock.
+    pub(super) fn is_replayed_event(&self, event_digest: u64, stamp: i64) -> bool {
+        self.history.newest_event.is_some_and(|(known, newest)| known == event_digest || stamp < newest)
     }
 
     /// The number of the running or next attempt, starting at 1. Attempts that were lost in a crash count
@@ -235,14 +231,14 @@ impl RosterEntry {
     }
 
     /// Records a failed attempt.
-    pub(super) fn fail(&mut self, failure: AttemptFailure<Instant>) {
+    pub(super) fn count_failure(&mut self, failure: AttemptFailure<Instant>) {
         self.history.failures += 1;
         self.history.failing_since.get_or_insert(failure.at);
         self.note_failure(failure);
     }
 
-    /// Records a failure or deferral, which doesn't count as a failed attempt. If the cause is the same as
-    /// before, `since` is kept.
+    /// Records a failure or deferral without counting a failed attempt. If the cause is the same as before, `since` is
+    /// kept.
     pub(super) fn note_failure(&mut self, mut failure: AttemptFailure<Instant>) {
         if let Some(last) = &self.history.failure
             && last.cause == failure.cause
@@ -259,7 +255,7 @@ impl RosterEntry {
     }
 
     /// Why the last attempt did not admit the machine.
-    pub(crate) fn refusal(&self) -> Option<&AttemptFailure<Instant>> {
+    pub(crate) fn admission_refusal(&self) -> Option<&AttemptFailure<Instant>> {
         self.history.failure.as_deref().filter(|failure| failure.cause == AttemptOutcome::PENDING)
     }
 
@@ -282,12 +278,12 @@ impl RosterEntry {
             return None;
         }
         if self.is_rechecking {
-            return self.refusal();
+            return self.admission_refusal();
         }
 
         match self.state {
-            ServerState::Pending { .. } => self.refusal(),
-            ServerState::Waiting { .. } | ServerState::Provisioning { serves: false, .. } => {
+            ServerState::Pending { .. } => self.admission_refusal(),
+            ServerState::Waiting { .. } | ServerState::Provisioning { is_in_service: false, .. } => {
                 self.last_failure()
             }
             _ => self.failing(),
@@ -295,18 +291,18 @@ impl RosterEntry {
     }
 
     /// Clears the failures after a successful attempt.
-    pub(super) fn succeed(&mut self) {
+    pub(super) fn clear_failures(&mut self) {
         self.history.failures = 0;
         self.history.lost = 0;
         self.history.failure = None;
         self.history.failing_since = None;
     }
 
-    /// Remembers a startup event for `has_seen`, or that the server has answered a discovery.
+    /// Remembers a startup event for `is_replayed_event`, or that the server has answered a discovery.
     pub(super) const fn note_sighting(&mut self, sighting: Sighting) {
         match sighting {
             Sighting::Started { event, stamp, .. } => self.history.newest_event = Some((event, stamp)),
-            Sighting::Answered => self.answered = true,
+            Sighting::Answered => self.has_answered = true,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! decisions.
 //!
 //! A server is added before its first RPC call, and stays until its provider steps are final or undone. It has one
-//! entry and one state, so it cannot be queued twice. Every state change goes through `set`, which keeps the
+//! entry and one state, so it cannot be queued twice. Every state change goes through `set_state`, which keeps the
 //! counters, the queue and the timeouts consistent.
 //!
 //! `admit` starts an attempt, and is unrelated to the `admission` module. Each attempt occupies one of `in_flight`
@@ -114,11 +114,11 @@ pub struct Roster {
     /// pending.
     rechecking: Counts,
     /// Number of attempts that wait for the first answer of a server known only from its startup event.
-    first_contacts: usize,
+    first_contact_count: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
     departed: VecDeque<(Instant, Identity)>,
     /// The servers that were removed for any reason since [`Self::take_removed`] was called. The scheduler then lets
-    /// the rollout drop the records that it no longer needs.
+    /// the tracker drop the records that it no longer needs.
     removed: Vec<Identity>,
     /// This list and the next two collect changes until the scheduler takes them, because the roster does no I/O.
     events: Vec<RosterEvent>,
@@ -142,7 +142,7 @@ impl Roster {
             counts: Counts::default(),
             hidden: Counts::default(),
             rechecking: Counts::default(),
-            first_contacts: 0,
+            first_contact_count: 0,
             departed: VecDeque::new(),
             removed: Vec::new(),
             events: Vec::new(),
@@ -193,33 +193,33 @@ impl Roster {
         // announced server therefore only starts while less than half of the room for silent attempts is in use, or
         // while announced servers occupy less than half of the lanes.
         let include_announced = self.counts.silent < self.settings.silent.div_ceil(2)
-            || self.first_contacts < self.settings.in_flight.div_ceil(2);
+            || self.first_contact_count < self.settings.in_flight.div_ceil(2);
 
         // Urgent attempts may use twice the lanes, to avoid a deadlock. Attempts of new servers can fill all lanes
         // while they wait for canary slots. The earlier servers that hold those slots may need another attempt before
         // they come up, after an interruption or an update.
         let lanes = self.settings.in_flight;
-        if let Some(urgent) = self.admit_next(now, 2 * lanes, Queue::take_urgent) {
+        if let Some(urgent) = self.start_next(now, 2 * lanes, Queue::take_urgent) {
             return Some(urgent);
         }
 
-        self.admit_next(now, lanes, |queue| queue.take(include_announced))
+        self.start_next(now, lanes, |queue| queue.take(include_announced))
     }
 
     /// Like [`Self::admit`], but only for servers whose attempt was interrupted between `configure` and the
     /// restart. An instance that takes no new servers, as during a pause, may still finish those.
-    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<AttemptTurn> {
-        self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
+    pub(crate) fn start_unfinished(&mut self, now: Instant) -> Option<AttemptTurn> {
+        self.start_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
     /// Like [`Self::admit`], but only for servers that were told to reprovision or to update. They are out of
     /// service, so they are provisioned even during a pause.
-    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<AttemptTurn> {
-        self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
+    pub(crate) fn start_returned(&mut self, now: Instant) -> Option<AttemptTurn> {
+        self.start_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
 
     /// Starts an attempt for the first server from `next` that still exists, if fewer than `lanes` lanes are in use.
-    fn admit_next(
+    fn start_next(
         &mut self,
         now: Instant,
         lanes: usize,
@@ -229,9 +229,10 @@ impl Roster {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
 
-            // `interval` is the time between two discoveries. Provider steps that are due need no reachable server.
-            let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
-            if gone && !entry.has_steps_due() {
+            // Provider steps that are due need no reachable server.
+            let is_gone =
+                now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
+            if is_gone && !entry.has_steps_due() {
                 // Discovery should have seen the server again by now. It is gone, and a call would only time
                 // out.
                 self.handle_vanished(&identity, now);
@@ -254,10 +255,9 @@ impl Roster {
                 attempt_id,
                 since: now,
                 phase: ContactPhase::Contacting,
-                // The server has not left provisioning mode since this attempt began.
-                serves: false,
+                is_in_service: false,
             };
-            self.set(&identity, state, None);
+            self.set_state(&identity, state, None);
             self.attempts.insert(attempt_id, identity);
             return Some(turn);
         }
@@ -266,15 +266,16 @@ impl Roster {
 
     /// Handles a server that has not answered soon, or has yet to attest its host key: while its attempt keeps
     /// waiting, another server gets its lane. Vanished servers therefore don't delay the others.
-    pub(crate) fn went_silent(&mut self, attempt_id: u64) {
+    pub(crate) fn note_silent(&mut self, attempt_id: u64) {
         let Some(identity) = self.attempts.get(&attempt_id).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
 
         // Half of the room for silent attempts is reserved for servers that have answered before. If there is no room,
         // the attempt keeps its lane.
-        let max_silent = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
+        let max_silent =
+            if entry.has_answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
         if self.counts.silent < max_silent {
-            self.change(&identity, |entry| {
+            self.change_entry(&identity, |entry| {
                 if let ServerState::Provisioning { phase, .. } = &mut entry.state {
                     *phase = ContactPhase::Silent;
                 }
@@ -283,12 +284,12 @@ impl Roster {
     }
 
     /// Handles the first answer to an attempt.
-    pub fn answered(&mut self, attempt_id: u64) {
+    pub fn note_answered(&mut self, attempt_id: u64) {
         let Some(identity) = self.attempts.get(&attempt_id).cloned() else { return };
-        self.change(&identity, |entry| {
-            entry.answered = true;
+        self.change_entry(&identity, |entry| {
+            entry.has_answered = true;
             if let ServerState::Provisioning { phase, .. } = &mut entry.state {
-                *phase = ContactPhase::Talking;
+                *phase = ContactPhase::Answered;
             }
         });
     }
@@ -309,21 +310,20 @@ impl Roster {
             .map(|(identity, _)| identity.clone())
             .collect();
 
-        let mut gone = Vec::new();
+        let mut forgotten = Vec::new();
         for identity in idle {
-            // `give_up_attempt` drops the interrupted attempt, which the new leader may take over. Only this instance
-            // can finish or undo its provider steps, so the server stays if any are due, or if `resume_with_undo` finds
-            // steps to undo and assigns them to the next attempt.
+            // The new leader may take over the interrupted attempt. But only this instance can finish or undo its
+            // provider steps, so the server stays if it has any.
             self.give_up_attempt(&identity);
             if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
             {
                 self.set_retrying(&identity, now, self.settings.interval, now);
             } else {
                 self.remove(&identity);
-                gone.push(identity);
+                forgotten.push(identity);
             }
         }
-        gone
+        forgotten
     }
 
     pub(crate) fn host_of(&self, attempt_id: u64) -> Option<&Identity> {
@@ -348,7 +348,7 @@ impl Roster {
         // quarter of the interval.
         let due =
             (priority == Priority::Announced).then(|| now + self.settings.interval / 2 + MAX_DISCOVERY_TIME);
-        self.set(identity, ServerState::Waiting { since: now, position }, due);
+        self.set_state(identity, ServerState::Waiting { since: now, position }, due);
     }
 
     /// Makes room for another server. If the new server has answered, it can replace the least important one
@@ -370,16 +370,16 @@ impl Roster {
 
     /// Changes a server's state and updates the counters, the queue and the timer. All state changes must go
     /// through this function.
-    fn set(&mut self, identity: &Identity, state: ServerState, due: Option<Instant>) {
-        self.uncount(identity);
+    fn set_state(&mut self, identity: &Identity, state: ServerState, due: Option<Instant>) {
+        self.remove_from_counts(identity);
         let Some(entry) = self.hosts.get_mut(identity) else { return };
 
         // The instance that has tried a server last is the one that reports it.
         if matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. }) {
             entry.is_hidden = false;
         }
-        // A machine that admission has refused is rechecked by a new attempt. The flag is set when the machine is
-        // queued for that (`is_pending`), and lasts until the attempt ends.
+        // A machine that admission has refused is rechecked by a new attempt. The flag lasts from its queueing until
+        // that attempt ends.
         entry.is_rechecking = match state {
             ServerState::Waiting { position, .. } => position.is_pending() && !entry.is_hidden,
             ServerState::Provisioning { .. } => entry.is_rechecking,
@@ -388,18 +388,18 @@ impl Roster {
 
         entry.state = state;
         entry.due = due;
-        self.count(identity);
+        self.add_to_counts(identity);
     }
 
     /// Changes an entry without changing its state, and corrects the counters that depend on whether the server has
     /// answered.
-    fn change(&mut self, identity: &Identity, change: impl FnOnce(&mut RosterEntry)) {
+    fn change_entry(&mut self, identity: &Identity, change: impl FnOnce(&mut RosterEntry)) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.is_silent() {
             self.counts.silent -= 1;
         }
         if entry.is_first_contact() {
-            self.first_contacts -= 1;
+            self.first_contact_count -= 1;
         }
 
         change(entry);
@@ -408,18 +408,18 @@ impl Roster {
             self.counts.silent += 1;
         }
         if entry.is_first_contact() {
-            self.first_contacts += 1;
+            self.first_contact_count += 1;
         }
     }
 
     /// Adds a server. The caller then sets its state.
     fn insert(&mut self, identity: &Identity, entry: RosterEntry) {
         self.hosts.insert(identity.clone(), Box::new(entry));
-        self.count(identity);
+        self.add_to_counts(identity);
     }
 
     fn remove(&mut self, identity: &Identity) {
-        self.uncount(identity);
+        self.remove_from_counts(identity);
         if let Some((identity, _)) = self.hosts.remove_entry(identity) {
             self.removed.push(identity);
         }
@@ -437,21 +437,19 @@ impl Roster {
     }
 
     /// Adds a server to the counters and the timer, according to its state.
-    fn count(&mut self, identity: &Identity) {
+    fn add_to_counts(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.must_undo()
             && matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
         {
-            // `counted` tells `uncount` that `pending_undo` includes this server. A failed one is not
-            // retried, so it is also `undecided`: an operator must decide about its steps.
-            entry.counted = true;
+            // A failed server is not retried, so it is also `undecided`: an operator must decide about its steps.
+            entry.is_in_pending_undo = true;
             self.counts.pending_undo += 1;
             if matches!(entry.state, ServerState::Failed { .. }) {
                 self.counts.undecided += 1;
             }
         }
 
-        // `name` is `None` for a server that has left provisioning mode and was not shut down.
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) += 1;
         if entry.is_hidden {
@@ -465,7 +463,7 @@ impl Roster {
             self.counts.silent += 1;
         }
         if entry.is_first_contact() {
-            self.first_contacts += 1;
+            self.first_contact_count += 1;
         }
 
         if let Some(when) = entry.due {
@@ -474,7 +472,7 @@ impl Roster {
     }
 
     /// Removes a server from the counters, the queue and the timer. Must be called before its state changes.
-    fn uncount(&mut self, identity: &Identity) {
+    fn remove_from_counts(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if let Some(when) = entry.due.take() {
             self.due.remove(&(when, identity.clone()));
@@ -483,8 +481,7 @@ impl Roster {
             self.queue.remove(position);
         }
 
-        // Reverts `pending_undo` and `undecided`.
-        entry.uncount(&mut self.counts);
+        entry.remove_from_undo_counts(&mut self.counts);
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) -= 1;
         if entry.is_hidden {
@@ -498,7 +495,7 @@ impl Roster {
             self.counts.silent -= 1;
         }
         if entry.is_first_contact() {
-            self.first_contacts -= 1;
+            self.first_contact_count -= 1;
         }
     }
 }

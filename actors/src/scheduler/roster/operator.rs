@@ -3,9 +3,6 @@
 //!
 //! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
 //! bulk retry skips servers whose provider steps an operator must first check by hand.
-//!
-//! A failure has a `cause`, the kind of error as it appears in metrics, and a `reason`, the problem by which operators
-//! see servers grouped. A bulk retry selects servers by either.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,13 +17,12 @@ use crate::scheduler::ForgetOutcome;
 /// Servers that fail with the same cause.
 #[derive(Debug)]
 pub struct FailingServers<'a> {
-    /// Number of servers.
     pub hosts: usize,
     /// When the first of them started to fail.
     pub since: Instant,
     /// The server that was the last to start failing, and when. Further failures of the same servers don't
     /// change it.
-    pub last: (Instant, &'a Identity),
+    pub newest: (Instant, &'a Identity),
 }
 
 impl RosterEntry {
@@ -54,12 +50,12 @@ impl Roster {
         let mut groups = BTreeMap::new();
         for (identity, entry) in &self.hosts {
             let Some(AttemptFailure { cause, since, .. }) = entry.failing() else { continue };
-            let empty = FailingServers { hosts: 0, since: *since, last: (*since, identity) };
+            let empty = FailingServers { hosts: 0, since: *since, newest: (*since, identity) };
             let group = groups.entry(&**cause).or_insert(empty);
 
             group.hosts += 1;
             group.since = group.since.min(*since);
-            group.last = group.last.max((*since, identity));
+            group.newest = group.newest.max((*since, identity));
         }
         groups
     }
@@ -69,7 +65,12 @@ impl Roster {
     ///
     /// Also returns the number of matching servers that are left out because an operator has to retry them one by one.
     /// Those have left changes on other systems, such as DNS, that were not undone.
-    pub(crate) fn failing_for(&self, cause: &str, before: Instant, limit: usize) -> (Vec<Identity>, usize) {
+    pub(crate) fn select_for_bulk_retry(
+        &self,
+        cause: &str,
+        before: Instant,
+        limit: usize,
+    ) -> (Vec<Identity>, usize) {
         let mut hosts = Vec::new();
         let mut undecided = 0;
 

@@ -5,10 +5,6 @@
 //! Once `configure` may have reached a server, the next attempt must continue the interrupted one instead of
 //! starting over. The entry's `commitment` says where to continue, or that the next attempt only undoes provider
 //! steps. The actor of an ended attempt may still be running, so its write access to the commitment is revoked.
-//!
-//! A server that leaves provisioning mode stays in the roster for a while. `depart` notes how it left: we have sent it
-//! a command (`Told`), or it has replied that it is no longer in provisioning mode (`Reported`). `serve` does the same
-//! for a server that is known to be in service, and also discards its commitment and provider steps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,12 +26,12 @@ pub enum AfterAttempt {
     /// Nothing more to do for now.
     Done {
         /// The server was already seen in service before the attempt ended.
-        serves: bool,
+        is_in_service: bool,
     },
     /// The server never answered and was removed. If it exists, the next discovery finds it again.
     Gone,
     /// The machine was not admitted, and was removed because too many pending machines are listed.
-    Unlisted,
+    TooManyPending,
     /// The attempt failed, or the rules or the helper deferred the server.
     Retry {
         /// Delay before the next attempt. `None` if the server is given up.
@@ -53,9 +49,9 @@ pub enum AfterAttempt {
 impl Roster {
     /// Records what the server's next attempt needs to know. Must be called before [`Self::finish`].
     ///
-    /// `unfinished` says that the next attempt has work to finish. `decision` is the helper's response, which is
-    /// kept while another provisioner holds the server's lock. If an attempt's actor ends without a result, this
-    /// method is not called, and the commitment is kept.
+    /// `unfinished` says that the next attempt has work to finish. `reply` is the helper's response, which is kept
+    /// while another provisioner holds the server's lock. If an attempt's actor ends without a result, this method is
+    /// not called, and the commitment is kept.
     pub(crate) fn note_end(&mut self, attempt_id: u64, unfinished: bool, reply: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.attempts.get(&attempt_id)
             && let Some(entry) = self.hosts.get_mut(identity)
@@ -92,51 +88,47 @@ impl Roster {
         // If the attempt's actor still runs, it must no longer change what the next attempt does.
         entry.commitment.revoke();
 
-        // `serves` says that the server was seen in service during the attempt. `phase` is `Talking` if the server
-        // has answered the attempt.
-        let (began, phase, serves) = match entry.state {
-            ServerState::Provisioning { attempt_id: id, since, phase, serves } if id == attempt_id => {
-                (since, phase, serves)
+        let (began, phase, is_in_service) = match entry.state {
+            ServerState::Provisioning { attempt_id: id, since, phase, is_in_service } if id == attempt_id => {
+                (since, phase, is_in_service)
             }
             _ => return AfterAttempt::Unknown,
         };
 
-        // `committed`: `configure` may have been sent. `update_steps` drops or keeps the log of provider steps, and
-        // may make the next attempt undo them.
-        let committed = entry.must_continue();
-        self.update_steps(&identity, &outcome, serves);
+        let is_committed = entry.must_continue();
+        self.keep_or_drop_step_log(&identity, &outcome, is_in_service);
 
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterAttempt::Unknown };
-        let is_reprovisioning = self.reprovisions.has(&identity);
+        let is_reprovisioning = self.reprovisions.contains(&identity);
         // The server has restarted by itself, but the attempt is not over until the steps after `configure` are
         // done.
-        let has_outstanding_steps = serves && entry.may_have_outstanding_steps();
-        let serves = serves && !has_outstanding_steps;
+        let has_outstanding_steps = is_in_service && entry.may_have_outstanding_steps();
+        let is_in_service = is_in_service && !has_outstanding_steps;
 
         match outcome {
-            // Queue an attempt that only finishes those steps. If that was this attempt's task already
-            // (`has_steps_due`), the failure gets the usual backoff below.
+            // Queue an attempt that only finishes those steps. If that was this attempt's task already, the failure
+            // gets the usual backoff below.
             AttemptOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
-                self.finish_steps_in_service(&identity, now);
+                self.enqueue_to_finish_steps(&identity, now);
                 AfterAttempt::Requeued
             }
             // Only a startup event says that the server is serving, and such events are easy to forge. Keep
             // the provider steps until the next discovery: if the server answers it, undo them.
-            AttemptOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
+            AttemptOutcome::Failed(_) if is_in_service && entry.has_steps_to_undo() => {
                 entry.commitment.set(Some(Resume::Undo));
                 self.depart(&identity, Departure::Told(LastCommand::Restart), began, now);
-                self.schedule(&identity, now + 2 * self.settings.interval);
-                AfterAttempt::Done { serves }
+                self.set_timeout(&identity, now + 2 * self.settings.interval);
+                AfterAttempt::Done { is_in_service }
             }
             // The server started with its new configuration while the attempt was still waiting for a reply.
-            AttemptOutcome::Provisioned | AttemptOutcome::Failed(_) if serves => {
-                self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
-                AfterAttempt::Done { serves }
+            AttemptOutcome::Provisioned | AttemptOutcome::Failed(_) if is_in_service => {
+                self.mark_in_service(&identity, Departure::Told(LastCommand::Restart), began, now);
+                AfterAttempt::Done { is_in_service }
             }
             // The attempt has found the server in service already.
             AttemptOutcome::AlreadyServing => {
-                self.serve(&identity, Departure::Reported, began, now);
-                AfterAttempt::Done { serves }
+                self.mark_in_service(&identity, Departure::Reported, began, now);
+                AfterAttempt::Done { is_in_service }
             }
             AttemptOutcome::Provisioned | AttemptOutcome::Updating | AttemptOutcome::ShutDown { .. } => {
                 let command = match outcome {
@@ -145,9 +137,8 @@ impl Roster {
                     _ => LastCommand::Restart,
                 };
                 self.depart(&identity, Departure::Told(command), began, now);
-                AfterAttempt::Done { serves }
+                AfterAttempt::Done { is_in_service }
             }
-            // `Undone`: the attempt only undid the provider steps of an earlier one, so the server can start over.
             AttemptOutcome::Interrupted | AttemptOutcome::Undone => {
                 self.enqueue(&identity, now, Priority::Retry);
                 AfterAttempt::Requeued
@@ -156,8 +147,7 @@ impl Roster {
             // done.
             AttemptOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, with_jitter(self.settings.interval, random), now);
-                // Hides the server here, because the other instance lists it.
-                self.retried_elsewhere(&identity);
+                self.hide_retried_elsewhere(&identity);
                 AfterAttempt::Requeued
             }
             AttemptOutcome::Elsewhere => {
@@ -174,10 +164,9 @@ impl Roster {
                 let retry_in = with_jitter(wait, random);
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
-                self.set(&identity, state, Some(until));
+                self.set_state(&identity, state, Some(until));
                 AfterAttempt::Retry { retry_in: Some(retry_in) }
             }
-            // The machine was not admitted, and waits for an operator to accept it.
             AttemptOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
             // Choria lets one provisioner lock a server, for two minutes. `settings.busy` is that time.
             AttemptOutcome::Busy => {
@@ -195,28 +184,28 @@ impl Roster {
                 let retry_in = match error.retry() {
                     // A retry would fail in the same way, so the server waits for an operator. A server that is being
                     // reprovisioned is out of service and repeats its steps anyway, so it is retried below, unless its
-                    // next attempt would only undo provider steps (`must_undo`).
+                    // next attempt would only undo provider steps.
                     RetryRule::Operator if !is_reprovisioning || entry.must_undo() => {
-                        entry.fail(failure);
+                        entry.count_failure(failure);
                         self.give_up(&identity, now);
                         None
                     }
                     // The attempt itself was lost, perhaps between `configure` and the restart.
-                    RetryRule::AttemptLost if committed => {
-                        Some(self.lost_restart(&identity, began, failure.helper, now))
+                    RetryRule::AttemptLost if is_committed => {
+                        Some(self.handle_lost_restart(&identity, began, failure.helper, now))
                     }
-                    // The server has not answered, and may not exist. `NotItsFault` never removes a server, because
+                    // The server has not answered, and may not exist. `BackoffAndKeep` never removes a server, because
                     // such a failure says nothing about the server.
                     RetryRule::Backoff
-                        if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
+                        if phase != ContactPhase::Answered && self.is_probably_forged(&identity) =>
                     {
                         self.remove(&identity);
                         return AfterAttempt::Gone;
                     }
                     RetryRule::Backoff
-                    | RetryRule::NotItsFault
+                    | RetryRule::BackoffAndKeep
                     | RetryRule::AttemptLost
-                    | RetryRule::Operator => self.fail(&identity, began, failure, random),
+                    | RetryRule::Operator => self.retry_or_give_up(&identity, began, failure, random),
                 };
                 AfterAttempt::Retry { retry_in }
             }
@@ -229,7 +218,7 @@ impl Roster {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
         self.hosts
             .get(identity)
-            .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_no_unfinished_work())
+            .is_some_and(|entry| (is_crowded || !entry.has_answered) && entry.has_no_unfinished_work())
     }
 
     /// Requeues all servers with a running attempt, and returns those attempts and servers. The scheduler calls this
@@ -247,11 +236,11 @@ impl Roster {
             entry.commitment.revoke();
             let ServerState::Provisioning { since, .. } = entry.state else { continue };
 
-            let committed = entry.must_continue();
+            let is_committed = entry.must_continue();
             // `false`: the server is not known to be in service.
-            self.update_steps(identity, &AttemptOutcome::Interrupted, false);
-            if committed {
-                self.lost_restart(identity, since, None, now);
+            self.keep_or_drop_step_log(identity, &AttemptOutcome::Interrupted, false);
+            if is_committed {
+                self.handle_lost_restart(identity, since, None, now);
             } else {
                 if let Some(entry) = self.hosts.get_mut(identity) {
                     entry.history.lost += 1;
@@ -266,7 +255,7 @@ impl Roster {
     ///
     /// It is unknown whether the server was told to restart, so it gets time to come up before the next attempt.
     /// This avoids configuring it twice.
-    fn lost_restart(
+    fn handle_lost_restart(
         &mut self,
         identity: &Identity,
         began: Instant,
@@ -274,7 +263,10 @@ impl Roster {
         now: Instant,
     ) -> Duration {
         if let Some(entry) = self.hosts.get_mut(identity) {
-            entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&AttemptError::RestartLost, now) });
+            entry.count_failure(AttemptFailure {
+                helper,
+                ..AttemptFailure::of(&AttemptError::RestartLost, now)
+            });
         }
 
         let wait = 2 * RESTART_GRACE;
@@ -283,7 +275,7 @@ impl Roster {
     }
 
     /// Records a failed attempt. Returns the delay before the next one, or `None` if the server is given up.
-    pub(super) fn fail(
+    pub(super) fn retry_or_give_up(
         &mut self,
         identity: &Identity,
         began: Instant,
@@ -294,9 +286,9 @@ impl Roster {
         // A server that is being reprovisioned is out of service, so it is retried sooner and never given up. The
         // exception is one that is in provisioning mode again after its restart (`CameBack`), because short delays
         // would put it into a restart loop.
-        let is_urgent = self.reprovisions.has(identity) && failure.reason() != FailureReason::CameBack;
+        let is_urgent = self.reprovisions.contains(identity) && failure.reason() != FailureReason::CameBack;
         let entry = self.hosts.get_mut(identity)?;
-        entry.fail(failure);
+        entry.count_failure(failure);
 
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
         let policy = if is_urgent { self.settings.retry.for_reprovisioning() } else { self.settings.retry };
@@ -310,15 +302,15 @@ impl Roster {
     }
 
     /// Stops retrying a server, until an operator retries it, or it sends a new startup event. Removes it
-    /// when it has not been seen for [`Self::gone_after`].
+    /// when it has not been seen for [`Self::failed_server_retention`].
     pub(super) fn give_up(&mut self, identity: &Identity, since: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
-        let when = entry.history.last_seen + self.gone_after();
-        self.set(identity, ServerState::Failed { since }, Some(when));
+        let when = entry.history.last_seen + self.failed_server_retention();
+        self.set_state(identity, ServerState::Failed { since }, Some(when));
     }
 
     /// How long a failed server stays in the roster without being seen.
-    pub(super) fn gone_after(&self) -> Duration {
+    pub(super) fn failed_server_retention(&self) -> Duration {
         self.settings.retry.cap.max(2 * self.settings.interval)
     }
 
@@ -330,6 +322,10 @@ impl Roster {
         now: Instant,
     ) {
         let until = now + delay;
-        self.set(identity, ServerState::Retrying { since: now, until, began, deferred: false }, Some(until));
+        self.set_state(
+            identity,
+            ServerState::Retrying { since: now, until, began, deferred: false },
+            Some(until),
+        );
     }
 }

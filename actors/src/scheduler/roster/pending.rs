@@ -37,21 +37,19 @@ impl Roster {
         // name belongs to one of our servers, so it can't be invented.
         let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_rechecking);
         // During a recheck, a pending machine is counted as waiting or provisioning, so those are added.
-        let listed = self.counts.pending + self.rechecking.waiting + self.rechecking.provisioning;
-        if listed >= self.settings.max_pending && !machine.is_known && !is_listed {
+        let listed_count = self.counts.pending + self.rechecking.waiting + self.rechecking.provisioning;
+        if listed_count >= self.settings.max_pending && !machine.is_known && !is_listed {
             self.remove(identity);
-            return AfterAttempt::Unlisted;
+            return AfterAttempt::TooManyPending;
         }
 
         let Some(entry) = self.hosts.get_mut(identity) else { return AfterAttempt::Unknown };
-        // The verified host key that the machine has presented, if any.
-        entry.shown_key = machine.key;
+        entry.presented_host_key = machine.key;
         let reason = Some(FailureReason::Pending);
         let refusal = AttemptFailure::new(AttemptOutcome::PENDING, reason, machine.reason, now);
         entry.note_failure(AttemptFailure { helper, ..refusal });
 
-        // `entry.refusal()` is the failure that was just noted. Its `since` is when the machine became pending.
-        let since = entry.refusal().map_or(now, |refusal| refusal.since);
+        let since = entry.admission_refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which the machine has been pending.
         let retry = self.settings.retry;
         let delay = with_jitter(now.saturating_duration_since(since).max(retry.first), random).min(retry.cap);
@@ -60,7 +58,7 @@ impl Roster {
     }
 
     /// Handles an attempt whose machine has passed admission. The machine is no longer shown as pending.
-    pub(crate) fn admitted(&mut self, attempt_id: u64) {
+    pub(crate) fn note_admitted(&mut self, attempt_id: u64) {
         let Some(identity) = self.attempts.get(&attempt_id) else { return };
         let Some(entry) = self.hosts.get_mut(identity) else { return };
 
@@ -72,10 +70,9 @@ impl Roster {
 
     /// `since` is when the machine became pending, and `until` when it is rechecked.
     pub(super) fn set_pending(&mut self, identity: &Identity, since: Instant, until: Instant, now: Instant) {
-        // The entry's timeout fires at `due`. That is at least once per discovery interval, to notice a machine that
-        // has disappeared.
+        // The timeout fires at least once per discovery interval, to notice a machine that has disappeared.
         let due = until.min(now + self.settings.interval);
-        self.set(identity, ServerState::Pending { since, until }, Some(due));
+        self.set_state(identity, ServerState::Pending { since, until }, Some(due));
     }
 
     /// Handles the timeout of a pending machine that still answers discovery.

@@ -6,9 +6,6 @@
 //! fails. The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure`
 //! that may have arrived, or only to undo. Steps that will not be undone are handed to the `Scheduler`, which
 //! logs them.
-//!
-//! The commitment's values are `Resume::Configure` (send the same `configure` again), `Resume::Restart` (the server is
-//! configured; `sent` says whether `restart` may have been sent) and `Resume::Undo`.
 
 use std::time::Instant;
 
@@ -41,9 +38,9 @@ impl RosterEntry {
 
     /// The server may have its configuration, and the steps after `configure` are not known to be done.
     pub(crate) fn may_have_outstanding_steps(&self) -> bool {
-        let is_open =
+        let is_before_restart =
             matches!(self.commitment.resume(), Some(Resume::Configure(_) | Resume::Restart { sent: false }));
-        is_open && self.steps.is_some()
+        is_before_restart && self.steps.is_some()
     }
 
     /// The server may have a configuration that relies on its provider steps.
@@ -77,30 +74,29 @@ impl RosterEntry {
     /// Restores the provider steps that an earlier process has saved in the journal. They are continued, kept until the
     /// server is seen after its restart, or undone. Returns false if they are finished.
     pub(super) fn restore_steps(&mut self, ledger: Ledger, state: &SavedState) -> bool {
-        // The ledger has an undo reason once an undo has begun.
-        let undoing = ledger.undo_reason().is_some();
+        let is_undoing = ledger.undo_reason().is_some();
         let is_unfinished = !ledger.left().is_empty() || self.must_continue();
         if matches!(state, SavedState::Serving { .. }) || !is_unfinished {
             return false;
         }
 
         self.steps = Some(StepLog::of(ledger));
-        let restarts = matches!(state, SavedState::Restarting { command: LastCommand::Restart, .. });
+        let was_told_to_restart =
+            matches!(state, SavedState::Restarting { command: LastCommand::Restart, .. });
         // Steps are only kept if the server may still come up. An undo that has started is always completed.
-        if undoing || !(restarts || self.must_continue()) {
+        if is_undoing || !(was_told_to_restart || self.must_continue()) {
             self.commitment.set(Some(Resume::Undo));
         }
         true
     }
 
-    /// Removes the server from the counters of servers with steps to undo, if it is `counted` there.
-    /// `undecided` are those among them that wait for an operator.
-    pub(super) fn uncount(&mut self, counts: &mut Counts) {
-        if !self.counted {
+    /// Reverts what `Roster::add_to_counts` has added to `pending_undo` and `undecided`.
+    pub(super) fn remove_from_undo_counts(&mut self, counts: &mut Counts) {
+        if !self.is_in_pending_undo {
             return;
         }
 
-        self.counted = false;
+        self.is_in_pending_undo = false;
         counts.pending_undo -= 1;
         if matches!(self.state, ServerState::Failed { .. }) {
             counts.undecided -= 1;
@@ -108,14 +104,13 @@ impl RosterEntry {
     }
 
     /// Discards the interrupted attempt. If it has executed provider steps, they are undone.
-    pub(super) fn drop_resume(&mut self) {
+    pub(super) fn discard_interrupted_attempt(&mut self) {
         self.commitment.set(self.has_steps_to_undo().then_some(Resume::Undo));
     }
 }
 
 impl Roster {
-    /// The step log of a server; created if there is none.
-    pub(crate) fn step_log(&mut self, identity: &Identity) -> StepLog {
+    pub(crate) fn get_or_create_step_log(&mut self, identity: &Identity) -> StepLog {
         self.hosts.get_mut(identity).map_or_default(|entry| entry.steps.get_or_insert_default().clone())
     }
 
@@ -140,7 +135,6 @@ impl Roster {
             return false;
         };
 
-        // `asks_operator`: only an operator can find out whether the step or its undo took effect.
         let needs_decision = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
         if needs_decision {
             log.decide();
@@ -151,43 +145,48 @@ impl Roster {
     /// Decides what happens to the provider steps at the end of an attempt. Must be called before the server's
     /// state changes.
     ///
-    /// `serves` says that the server has been seen in service since the attempt began. There are three results:
+    /// There are three possible results:
     ///
     /// - The log is dropped, if the server was provisioned and is in service, or nothing is left to undo or continue.
     /// - The log is kept, if the server is restarting, or the next attempt continues this one.
     /// - The next attempt undoes the steps, if this one ended without configuring the server, or had begun an undo.
-    pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &AttemptOutcome, serves: bool) {
+    pub(super) fn keep_or_drop_step_log(
+        &mut self,
+        identity: &Identity,
+        outcome: &AttemptOutcome,
+        is_in_service: bool,
+    ) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         let Some(log) = &entry.steps else { return };
-        let (has_steps_left, undoing) =
+        let (has_steps_left, is_undoing) =
             log.look(|ledger| (!ledger.left().is_empty(), ledger.undo_reason().is_some()));
 
         let keeps_log = match outcome {
             // Until the server is seen after its restart, it may return to provisioning mode.
-            AttemptOutcome::Provisioned => has_steps_left && !serves,
+            AttemptOutcome::Provisioned => has_steps_left && !is_in_service,
             // The next attempt needs the log for the steps after `configure`.
-            _ if entry.must_continue() && !undoing => true,
+            _ if entry.must_continue() && !is_undoing => true,
             _ => has_steps_left,
         };
         if !keeps_log {
-            return self.finish_steps(identity);
+            return self.drop_step_log(identity);
         }
 
-        let provisioned = *outcome == AttemptOutcome::Provisioned;
-        if !provisioned && (undoing || !entry.must_continue()) {
+        let is_provisioned = *outcome == AttemptOutcome::Provisioned;
+        if !is_provisioned && (is_undoing || !entry.must_continue()) {
             entry.commitment.set(Some(Resume::Undo));
         }
     }
 
     /// Removes the step log of a server, because its steps are finished or undone.
-    pub(super) fn finish_steps(&mut self, identity: &Identity) {
+    pub(super) fn drop_step_log(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.steps.is_none() {
             return;
         }
 
         entry.steps = None;
-        entry.uncount(&mut self.counts);
+        entry.remove_from_undo_counts(&mut self.counts);
         if entry.must_undo() {
             entry.commitment.set(None);
         }
@@ -204,14 +203,14 @@ impl Roster {
         if !left.is_empty() {
             self.abandoned_steps.push(AbandonedSteps { host: identity.clone(), left });
         }
-        self.finish_steps(identity);
+        self.drop_step_log(identity);
     }
 
     /// Makes the next attempt of a server undo its provider steps. Returns false if it has none.
     pub(super) fn resume_with_undo(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !entry.has_steps_to_undo() {
-            self.finish_steps(identity);
+            self.drop_step_log(identity);
             return false;
         }
 
@@ -220,7 +219,7 @@ impl Roster {
     }
 
     /// Handles a server that is in service although it was never told to restart. Its outstanding steps still run.
-    pub(super) fn finish_steps_in_service(&mut self, identity: &Identity, now: Instant) {
+    pub(super) fn enqueue_to_finish_steps(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         // After a failed step, keep the retry delay that is already scheduled.
         if entry.has_steps_due() && !matches!(entry.state, ServerState::Left { .. }) {
@@ -276,7 +275,7 @@ impl Roster {
             steps: Some(StepLog::of(ledger)),
             commitment: Commitment::new(Some(Resume::Undo)),
             // Otherwise the server would count as known only from a startup event, which anyone could have sent.
-            answered: true,
+            has_answered: true,
             ..RosterEntry::new(now)
         };
         self.insert(&host, entry);

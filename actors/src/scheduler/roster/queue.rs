@@ -55,19 +55,17 @@ impl QueuePosition {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: BTreeMap<QueuePosition, Identity>,
-    /// The number of the next arrival.
-    next: u64,
+    next_arrival: u64,
     /// Counts the calls of `take`, modulo `RETRY_EVERY`.
     turn: u32,
     discovery: LatestDiscovery,
 }
 
-/// The latest discovery.
 #[derive(Debug, Default)]
 struct LatestDiscovery {
     began: Option<Instant>,
     /// The arrival number at the start of this discovery. A server with a lower number was queued before it.
-    first: u64,
+    first_arrival: u64,
     /// The servers that answered, in order.
     answers: VecDeque<QueuePosition>,
 }
@@ -75,8 +73,8 @@ struct LatestDiscovery {
 impl Queue {
     /// Adds a server behind all others with this priority.
     pub(super) fn push(&mut self, priority: Priority, identity: Identity) -> QueuePosition {
-        let position = QueuePosition(priority, self.next);
-        self.next += 1;
+        let position = QueuePosition(priority, self.next_arrival);
+        self.next_arrival += 1;
 
         self.waiting.insert(position, identity);
         if priority == Priority::Answered {
@@ -99,7 +97,11 @@ impl Queue {
             .began
             .is_none_or(|began| now.saturating_duration_since(began) >= MAX_DISCOVERY_TIME);
         if is_new_discovery {
-            self.discovery = LatestDiscovery { began: Some(now), first: self.next, answers: VecDeque::new() };
+            self.discovery = LatestDiscovery {
+                began: Some(now),
+                first_arrival: self.next_arrival,
+                answers: VecDeque::new(),
+            };
         }
 
         self.discovery.answers.extend(position);
@@ -121,21 +123,22 @@ impl Queue {
 
     /// Removes and returns the next server that isn't urgent.
     ///
-    /// Servers known only from a startup event are skipped unless `announced` is true. Such events are easy to forge,
-    /// so while many attempts get no reply, the roster passes false to keep lanes free for servers that have answered.
-    pub(super) fn take(&mut self, announced: bool) -> Option<Identity> {
+    /// Servers known only from a startup event are skipped unless `include_announced` is true. Such events are easy to
+    /// forge, so while many attempts get no reply, the roster passes false to keep lanes free for servers that have
+    /// answered.
+    pub(super) fn take(&mut self, include_announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
         // Turn 0 goes to a retry, and turns 1 and 3 to the earliest answers to the latest discovery.
         let preferred = match self.turn {
             0 => self.first(Priority::Retry),
-            turn if turn % 2 == 1 => self.first_answer(),
+            turn if turn % 2 == 1 => self.take_first_answer(),
             _ => None,
         };
 
         let position = preferred
             .or_else(|| self.first(Priority::Answered))
             .or_else(|| self.first(Priority::Retry))
-            .or_else(|| if announced { self.first(Priority::Announced) } else { None })
+            .or_else(|| if include_announced { self.first(Priority::Announced) } else { None })
             .or_else(|| self.first(Priority::Pending))?;
         self.waiting.remove(&position)
     }
@@ -152,7 +155,7 @@ impl Queue {
 
         last(Priority::Pending, u64::MAX)
             .or_else(|| last(Priority::Announced, u64::MAX))
-            .or_else(|| last(Priority::Answered, self.discovery.first))
+            .or_else(|| last(Priority::Answered, self.discovery.first_arrival))
     }
 
     /// The server of each priority that has waited longest, except for the pending ones.
@@ -175,7 +178,7 @@ impl Queue {
     }
 
     /// Takes the earliest answer to the latest discovery whose server is still waiting.
-    fn first_answer(&mut self) -> Option<QueuePosition> {
+    fn take_first_answer(&mut self) -> Option<QueuePosition> {
         while let Some(position) = self.discovery.answers.pop_front() {
             if self.waiting.contains_key(&position) {
                 return Some(position);

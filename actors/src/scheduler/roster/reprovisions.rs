@@ -27,7 +27,7 @@ impl OpenReprovisions {
         self.0.as_ref()?(host)
     }
 
-    pub(super) fn has(&self, host: &Identity) -> bool {
+    pub(super) fn contains(&self, host: &Identity) -> bool {
         self.requested_ago(host).is_some()
     }
 }

@@ -33,9 +33,7 @@ impl Roster {
                 match how {
                     // `Restarting` stands for any last command: restart, update, shutdown or reprovision.
                     Departure::Told(command) => SavedState::Restarting { command, since_ms, began_ms },
-                    // The server replied that it is no longer in provisioning mode.
                     Departure::Reported => SavedState::Serving { since_ms, by_event: false },
-                    // The server disappeared after an attempt that may have configured it.
                     Departure::Vanished => {
                         SavedState::Unconfirmed { command: LastCommand::Restart, since_ms, began_ms }
                     }
@@ -58,8 +56,7 @@ impl Roster {
             ServerState::Failed { since } => SavedState::Failed { since_ms: wall(since) },
         };
 
-        // A server that only waits has nothing worth saving: the next discovery broadcast finds it again. `lost` counts
-        // earlier attempts that don't lengthen the backoff, such as interrupted ones, and is not the phase of a record.
+        // A server that only waits has nothing worth saving: the next discovery broadcast finds it again.
         let is_new =
             entry.history.failures == 0 && entry.history.lost == 0 && entry.commitment.resume().is_none();
         if matches!(entry.state, ServerState::Waiting { .. }) && is_new {
@@ -69,8 +66,6 @@ impl Roster {
         Some(SavedServer {
             state,
             history: entry.history.clone().map_times(wall),
-            // `Configure`: that request may have been sent, and must be repeated. `Restart`: the server is configured,
-            // and `restart` was not sent. `Restarted`: `restart` may have been sent, but is not confirmed.
             unfinished: match entry.commitment.resume() {
                 Some(Resume::Configure(_)) => Some(Unfinished::Configure),
                 Some(Resume::Restart { sent: false }) => Some(Unfinished::Restart),
@@ -94,11 +89,10 @@ impl Roster {
                 None => None,
             }),
             // Don't treat the server like one that is only known from a startup event, which anyone can send.
-            answered: true,
+            has_answered: true,
             ..RosterEntry::new(clocks.now)
         };
 
-        // The ledger lists what attempts have changed on other systems, such as DNS, and may have to undo.
         if let Some(ledger) = steps {
             let has_open_steps = entry.restore_steps(ledger, &server.state);
             if !has_open_steps {
@@ -106,32 +100,32 @@ impl Roster {
             }
         }
 
-        // The next attempt has to continue an earlier one, or to undo its provider steps.
-        let unfinished = entry.commitment.resume().is_some();
+        let has_unfinished_work = entry.commitment.resume().is_some();
         self.insert(&host, entry);
 
         if let Some(interrupted) = interrupted {
-            return self.restore_interrupted(&host, interrupted.last_change, unfinished, clocks);
+            return self.restore_interrupted(&host, interrupted.last_change, has_unfinished_work, clocks);
         }
-        self.restore_state(&host, server.state, unfinished, clocks);
+        self.restore_state(&host, server.state, has_unfinished_work, clocks);
     }
 
     /// Restores a server whose attempt was running when the previous process ended. `last_change` is the name and
     /// time of that attempt's last request to change the server.
     ///
     /// The server is queued again, unless that request was an update or a shutdown so recent that the server may still
-    /// be carrying it out. `unfinished` says that the entry has a commitment to continue or undo.
+    /// be carrying it out.
     fn restore_interrupted(
         &mut self,
         host: &Identity,
         last_change: Option<(String, i64)>,
-        unfinished: bool,
+        has_unfinished_work: bool,
         clocks: Clocks,
     ) {
         // The server was there when the instance ended, so it is worth an attempt. The queue would drop it if
         // it had not been seen for long.
         if let Some(entry) = self.hosts.get_mut(host)
-            && (unfinished || clocks.now.duration_since(entry.history.last_seen) < self.settings.interval)
+            && (has_unfinished_work
+                || clocks.now.duration_since(entry.history.last_seen) < self.settings.interval)
         {
             entry.history.last_seen = clocks.now;
         }
@@ -155,12 +149,17 @@ impl Roster {
     }
 
     /// Restores a server that had no running attempt. This reverses the conversion in `saved`.
-    fn restore_state(&mut self, host: &Identity, state: SavedState, unfinished: bool, clocks: Clocks) {
-        // Converts a saved wall-clock time to an instant of this process.
+    fn restore_state(
+        &mut self,
+        host: &Identity,
+        state: SavedState,
+        has_unfinished_work: bool,
+        clocks: Clocks,
+    ) {
         let past = |wall_ms| clocks.past(wall_ms);
         match state {
             // `saved` writes a vanished server as `Unconfirmed`. The work that is left identifies it.
-            SavedState::Unconfirmed { since_ms, began_ms, .. } if unfinished => {
+            SavedState::Unconfirmed { since_ms, began_ms, .. } if has_unfinished_work => {
                 self.set_left(host, Departure::Vanished, past(began_ms), past(since_ms));
             }
             SavedState::Restarting { command, since_ms, began_ms }
@@ -177,23 +176,23 @@ impl Roster {
                 let since = past(since_ms);
                 let began = past(began_ms);
 
-                if self.hosts.get(host).is_some_and(|entry| entry.refusal().is_some()) {
+                if self.hosts.get(host).is_some_and(|entry| entry.admission_refusal().is_some()) {
                     // The machine is pending. The host key that an operator needs for `accept` is not stored, so
                     // recheck the machine soon.
                     let until = clocks.now + MIN_RESTORED_DELAY;
                     return self.set_pending(host, since, until, clocks.now);
                 }
-                self.set(host, ServerState::Retrying { since, until, began, deferred }, Some(until));
+                self.set_state(host, ServerState::Retrying { since, until, began, deferred }, Some(until));
             }
             SavedState::Failed { since_ms } => {
-                // A failed server is dropped when it has not been seen for `gone_after`. No discovery ran
+                // A failed server is dropped when it has not been seen for `failed_server_retention`. No discovery ran
                 // while the instance was down, so count from now.
-                let due = clocks.now + self.gone_after();
-                self.set(host, ServerState::Failed { since: past(since_ms) }, Some(due));
+                let due = clocks.now + self.failed_server_retention();
+                self.set_state(host, ServerState::Failed { since: past(since_ms) }, Some(due));
             }
             SavedState::Waiting => {
                 // As in `restore_interrupted`, the queue must not drop a server with work to finish.
-                if unfinished && let Some(entry) = self.hosts.get_mut(host) {
+                if has_unfinished_work && let Some(entry) = self.hosts.get_mut(host) {
                     entry.history.last_seen = clocks.now;
                 }
                 self.enqueue(host, clocks.now, Priority::Retry);

@@ -1,9 +1,6 @@
 //! The configuration keys that control the roster, which schedules the servers in provisioning mode: the discovery
 //! interval, the concurrency limit, the queue size and the retry policy.
 //!
-//! `section!` defines a struct together with its configuration keys, and the comments on its fields become the
-//! reference. Fields after `and` are not keys. `(+)` marks a key that Choria Provisioner doesn't have.
-//!
 //! The roster runs up to `in_flight` provisioning attempts at once. An attempt whose server doesn't answer soon is
 //! *silent*: it keeps waiting, but another attempt may start in its place.
 

@@ -4,10 +4,6 @@
 //! Startup events are only hints, because anyone with a provisioning token can publish them in the name of any
 //! server. An event can queue a server, but must not be able to do other harm. For example, a server only counts as
 //! back in provisioning mode when it answers discovery.
-//!
-//! The state `Left` means that the server has left provisioning mode or is about to, and `Departure::Told` has the
-//! command that we sent it. The queue takes servers by `Priority`: `Answered` (it answered discovery) goes before
-//! `Retry`, `Announced` (only a startup event is known) and `Pending` (it was not admitted).
 
 use std::time::{Duration, Instant};
 
@@ -68,10 +64,10 @@ impl Roster {
             return SightingOutcome::Replayed;
         }
 
-        let answered = sighting == Sighting::Answered;
+        let has_answered = sighting == Sighting::Answered;
         // The queue remembers who has answered the latest discovery, because those servers are known to be
         // there.
-        if answered {
+        if has_answered {
             let position = self.hosts.get(identity).and_then(|entry| match entry.state {
                 ServerState::Waiting { position, .. } => Some(position),
                 _ => None,
@@ -79,26 +75,30 @@ impl Roster {
             self.queue.note_answer(position, now);
         }
 
-        let Some(entry) = self.hosts.get(identity) else { return self.notice_new(identity, sighting, now) };
+        let Some(entry) = self.hosts.get(identity) else {
+            return self.notice_new_server(identity, sighting, now);
+        };
 
         if let Sighting::Started { event, stamp, .. } = sighting
-            && entry.has_seen(event, stamp)
+            && entry.is_replayed_event(event, stamp)
         {
             return SightingOutcome::Replayed;
         }
 
         let state = entry.state;
         let unseen_for = now.saturating_duration_since(entry.history.last_seen);
-        self.change(identity, |entry| {
+        self.change_entry(identity, |entry| {
             entry.history.last_seen = now;
             entry.note_sighting(sighting);
         });
 
         let outcome = match state {
-            _ if !answered => self.notice_start(identity, now),
-            // The server was thought to have left provisioning mode. `reappeared` decides whether this is a failed
-            // restart.
-            ServerState::Left { .. } => self.reappeared(identity, confirmation, unseen_for, now, random),
+            _ if !has_answered => self.notice_startup_event(identity, now),
+            // The server was thought to have left provisioning mode. `handle_reappearance` decides whether this is a
+            // failed restart.
+            ServerState::Left { .. } => {
+                self.handle_reappearance(identity, confirmation, unseen_for, now, random)
+            }
             // The server was only known from an event, which may be forged. Its answer raises its priority.
             ServerState::Waiting { since, position } if position.priority() == Priority::Announced => {
                 self.enqueue(identity, since, Priority::Answered);
@@ -111,9 +111,14 @@ impl Roster {
 
     /// Queues a server that is not in the roster yet, if there is room. If the queue is full, a server that has
     /// answered discovery may evict a less important one. A startup event evicts no server.
-    fn notice_new(&mut self, identity: &Identity, sighting: Sighting, now: Instant) -> SightingOutcome {
-        let answered = sighting == Sighting::Answered;
-        if !self.make_room(answered) {
+    fn notice_new_server(
+        &mut self,
+        identity: &Identity,
+        sighting: Sighting,
+        now: Instant,
+    ) -> SightingOutcome {
+        let has_answered = sighting == Sighting::Answered;
+        if !self.make_room(has_answered) {
             return SightingOutcome::QueueFull;
         }
 
@@ -121,15 +126,15 @@ impl Roster {
         entry.note_sighting(sighting);
         self.insert(identity, entry);
 
-        let priority = if answered { Priority::Answered } else { Priority::Announced };
+        let priority = if has_answered { Priority::Answered } else { Priority::Announced };
         self.enqueue(identity, now, priority);
         SightingOutcome::Queued
     }
 
     /// Handles a startup event of a known server. Returns `None` if the event doesn't queue the server.
-    fn notice_start(&mut self, identity: &Identity, now: Instant) -> Option<SightingOutcome> {
+    fn notice_startup_event(&mut self, identity: &Identity, now: Instant) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
-        let state_for = now.saturating_duration_since(entry.state.since());
+        let time_in_state = now.saturating_duration_since(entry.state.since());
 
         let should_requeue = match entry.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => return None,
@@ -138,13 +143,13 @@ impl Roster {
                 true
             }
             // The server should be in service. Its return may count as a failure, so discovery has to confirm the
-            // event. Only the time is noted here, for `reappeared` to evaluate when the server answers.
+            // event. Only the time is noted here, for `handle_reappearance` to evaluate when the server answers.
             ServerState::Left { .. } => {
-                entry.announced_return.get_or_insert(now);
+                entry.return_announced_at.get_or_insert(now);
                 false
             }
             // A restart may have fixed the server, but forged events must not cause retries without any delay.
-            ServerState::Retrying { .. } => state_for >= self.settings.retry.first,
+            ServerState::Retrying { .. } => time_in_state >= self.settings.retry.first,
             // The machine was not admitted. An operator may have restarted it with an invitation.
             ServerState::Pending { .. } => {
                 self.enqueue(identity, now, Priority::Pending);
@@ -153,7 +158,7 @@ impl Roster {
             // Retries have ended, so an event only counts after the longest retry delay. If the server's journal
             // data is unreadable, only an operator can retry it.
             ServerState::Failed { .. } => {
-                state_for >= self.settings.retry.cap && !entry.has_unreadable_journal_data()
+                time_in_state >= self.settings.retry.cap && !entry.has_unreadable_journal_data()
             }
         };
         if !should_requeue {
@@ -162,7 +167,7 @@ impl Roster {
 
         // The server has started again in provisioning mode, so what an earlier attempt sent has no effect. The next
         // attempt therefore doesn't continue that one, and only undoes its provider steps before it starts over.
-        entry.drop_resume();
+        entry.discard_interrupted_attempt();
         self.enqueue(identity, now, Priority::Retry);
         Some(SightingOutcome::Queued)
     }

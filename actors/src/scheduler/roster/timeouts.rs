@@ -37,33 +37,33 @@ impl Roster {
     fn handle_timeout(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
         // A waiting server answers the discovery that is broadcast once per interval. It may miss one.
-        let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
+        let was_seen_recently =
+            now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
 
         match entry.state {
             // The server is being reprovisioned, and so out of service. It is retried with priority, even if unseen.
-            ServerState::Retrying { .. } if self.reprovisions.has(identity) => {
+            ServerState::Retrying { .. } if self.reprovisions.contains(identity) => {
                 self.enqueue(identity, now, Priority::Returned);
             }
             // Provider steps that are due only involve other systems, so the server need not be there.
-            ServerState::Retrying { .. } if is_there || entry.has_steps_due() => {
+            ServerState::Retrying { .. } if was_seen_recently || entry.has_steps_due() => {
                 self.enqueue(identity, now, Priority::Retry);
             }
             // The machine was not admitted. That may change, so it is rechecked.
-            ServerState::Pending { since, until } if is_there => {
+            ServerState::Pending { since, until } if was_seen_recently => {
                 self.recheck_pending(identity, since, until, now);
             }
             // The server has left provisioning mode, and has not returned to it.
             ServerState::Left { how, since, .. } => self.handle_departure_timeout(identity, how, since, now),
             // The server is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
-                // `gone_after` is the longest retry delay, but at least two discovery intervals.
-                let when = entry.history.last_seen + self.gone_after();
+                let when = entry.history.last_seen + self.failed_server_retention();
                 if entry.needs_operator() {
                     // The server's changes on other systems, such as DNS, are half done, so it stays until an
                     // operator decides.
-                    self.schedule(identity, now + 2 * self.settings.interval);
+                    self.set_timeout(identity, now + 2 * self.settings.interval);
                 } else if when > now {
-                    self.schedule(identity, when);
+                    self.set_timeout(identity, when);
                 } else {
                     self.undo_or_age_out(identity, now);
                 }
@@ -79,16 +79,16 @@ impl Roster {
     }
 
     /// Changes the next timeout of a server.
-    pub(super) fn schedule(&mut self, identity: &Identity, when: Instant) {
+    pub(super) fn set_timeout(&mut self, identity: &Identity, when: Instant) {
         if let Some(state) = self.hosts.get(identity).map(|entry| entry.state) {
-            self.set(identity, state, Some(when));
+            self.set_state(identity, state, Some(when));
         }
     }
 
     /// Handles a server that has disappeared.
     ///
-    /// If an earlier attempt may have configured the server (`must_continue`), and the server was seen within
-    /// `UNFINISHED_GRACE`, it is kept, so that it is not configured afresh when it becomes reachable.
+    /// If an earlier attempt may have configured the server, and the server was seen within `UNFINISHED_GRACE`, it is
+    /// kept, so that it is not configured afresh when it becomes reachable.
     ///
     /// Otherwise `undo_or_age_out` removes it, once its changes on other systems are undone. That method keeps both
     /// the server and those changes if the server may have a configuration that relies on them.
@@ -113,8 +113,8 @@ impl RetryPolicy {
         }
     }
 
-    /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one.
-    /// `None` means that the server is given up. `random` is a random number in 0..1 for the jitter.
+    /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one. `None`
+    /// means that the server is given up. `random` is a random number in 0..1 for the jitter.
     pub fn delay(&self, failures: u32, failing_for: Duration, random: f64) -> Option<Duration> {
         if self.give_up_after.is_some_and(|limit| failing_for >= limit) {
             return None;

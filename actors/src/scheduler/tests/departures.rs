@@ -115,13 +115,13 @@ fn return_ends_first_contact() {
     let mut b = ClockedRoster::new(RosterSettings { silent: 2, ..settings() });
     b.started("returned", 1, 0, 0);
     let (_, attempt_id) = b.admit(0).unwrap();
-    b.roster.returned(&id("returned"), b.start);
+    b.roster.note_returned(&id("returned"), b.start);
     b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
 
     // With a silent server, there is one slot for first contacts.
     b.answered("silent", 1);
     let (_, attempt_id) = b.admit(1).unwrap();
-    b.roster.went_silent(attempt_id);
+    b.roster.note_silent(attempt_id);
 
     b.started("new", 2, 2, 2);
     assert_eq!(b.admit(2).unwrap().0, "new");

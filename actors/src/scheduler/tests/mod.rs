@@ -172,7 +172,7 @@ fn half_of_the_places_is_kept_for_servers_that_answer_once_many_are_silent() {
     }
     for attempt_id in std::iter::from_fn(|| b.admit(0)).map(|(_, attempt_id)| attempt_id).collect::<Vec<_>>()
     {
-        b.roster.went_silent(attempt_id);
+        b.roster.note_silent(attempt_id);
     }
     assert_eq!((b.roster.counts().silent, b.admit(3)), (2, None));
     b.answered("web1", 3);
@@ -198,18 +198,18 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
     }
     let silent: Vec<_> = (0..2).map(|_| b.admit(0).unwrap().1).collect();
     for attempt_id in silent {
-        b.roster.went_silent(attempt_id);
+        b.roster.note_silent(attempt_id);
     }
     let more: Vec<_> = (0..2).map(|_| b.admit(2).unwrap().1).collect();
     assert_eq!(b.admit(2), None);
     for attempt_id in &more {
-        b.roster.went_silent(*attempt_id);
+        b.roster.note_silent(*attempt_id);
     }
     // All three slots for silent servers are taken, so one of the last two attempts keeps its normal slot.
     assert_eq!(b.roster.counts().silent, 3);
     assert!(b.admit(4).is_some());
     assert_eq!(b.admit(4), None);
-    b.roster.answered(more[0]);
+    b.roster.note_answered(more[0]);
     assert_eq!(b.roster.counts().silent, 2);
 }
 
@@ -217,7 +217,7 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
 fn server_retried_elsewhere_is_hidden_until_our_attempt() {
     let mut b = bench();
     b.run("a", failed(), 0);
-    assert!(b.roster.retried_elsewhere(&id("a")));
+    assert!(b.roster.hide_retried_elsewhere(&id("a")));
     b.pass(60);
     assert_eq!((b.roster.counts(), b.roster.failing().len()), (Counts::default(), 0));
     let (_, attempt_id) = b.admit(60).unwrap();
@@ -300,7 +300,7 @@ fn a_restarted_scheduler_finds_its_hosts_in_flight_waiting() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, attempt_id) = b.admit(0).unwrap();
-    b.roster.went_silent(attempt_id);
+    b.roster.note_silent(attempt_id);
     let now = b.at(1);
     assert_eq!(b.roster.recover(now).len(), 1);
     assert_eq!(b.finish(attempt_id, AttemptOutcome::Provisioned, 1), AfterAttempt::Unknown);

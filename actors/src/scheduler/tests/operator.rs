@@ -94,7 +94,7 @@ fn check_groups(roster: &Roster, start: Instant, expected: &[(&str, usize, u64, 
     let seconds = |then: Instant| then.duration_since(start).as_secs();
     let found: Vec<_> = groups
         .iter()
-        .map(|(cause, group)| (*cause, group.hosts, seconds(group.since), group.last.1.as_str()))
+        .map(|(cause, group)| (*cause, group.hosts, seconds(group.since), group.newest.1.as_str()))
         .collect();
     assert_eq!(found, expected);
 }
@@ -116,7 +116,8 @@ fn failing_hosts_are_grouped_by_cause_and_deferred_ones_are_not_among_them() {
 fn those_that_fail_for_a_cause_are_found_up_to_a_number_and_a_moment() {
     let (roster, start) = failing();
     let found = |cause: &str, seconds, most| {
-        let (mut hosts, undecided) = roster.failing_for(cause, start + Duration::from_secs(seconds), most);
+        let (mut hosts, undecided) =
+            roster.select_for_bulk_retry(cause, start + Duration::from_secs(seconds), most);
         hosts.sort();
         (hosts.iter().map(ToString::to_string).collect::<Vec<_>>(), undecided)
     };
@@ -189,7 +190,7 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
     assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Committed, None));
     assert_eq!(
         roster.finish(attempt_id, AttemptOutcome::Provisioned, start, 0.5),
-        AfterAttempt::Done { serves: false }
+        AfterAttempt::Done { is_in_service: false }
     );
 }
 

@@ -73,9 +73,9 @@ fn story() -> Vec<Happens> {
         let started = AttemptStarted { attempt_id: 1, attempt: 1, at_ms: 990_000, server: saved() };
         journal.start_attempt(id(), started);
     }
-    fn intend(journal: &mut Journal) {
+    fn record_intent(journal: &mut Journal) {
         let intent = Intent { step: "configure".into(), at_ms: 995_000, steps: vec![], helper: None };
-        journal.intend(1, intent, Some(vec![1]));
+        journal.record_intent(1, intent, Some(vec![1]));
     }
     let failed =
         LedgerRecord::Failed { step: "b".into(), error: "no".into(), clean: true, undo: Some(vec![]) };
@@ -84,7 +84,7 @@ fn story() -> Vec<Happens> {
         Happens::Step(began()),
         Happens::Step(sent("a")),
         Happens::Step(done("a")),
-        Happens::Attempt(intend),
+        Happens::Attempt(record_intent),
         Happens::Attempt(|journal| journal.confirm(1, "configure")),
         Happens::Step(sent("b")),
         Happens::Step(failed),
@@ -150,7 +150,7 @@ fn in_attempt_of(mut roster: Roster) -> (Roster, Instant, u64) {
     let now = Instant::now() + Duration::from_secs(5_000);
     roster.notice(&id(), Sighting::Answered, Confirmation::default(), now, 0.5);
     let attempt_id = roster.admit(now).unwrap().attempt_id;
-    let log = roster.step_log(&id());
+    let log = roster.get_or_create_step_log(&id());
     log.give_to(attempt_id);
     for record in [began(), sent("a"), done("a")] {
         assert!(log.write(attempt_id, &record));
@@ -185,7 +185,7 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
         roster.handle_timeouts(later, 10);
         let admission = roster.admit(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
-        let log = roster.step_log(&id());
+        let log = roster.get_or_create_step_log(&id());
         log.give_to(admission.attempt_id);
         assert!(!log.write(attempt_id, &sent("b")), "the old cycle may write no more");
         for record in
@@ -287,7 +287,7 @@ fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
 fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     let unknown = || {
         let (mut roster, now, attempt_id) = in_attempt();
-        assert!(roster.step_log(&id()).write(attempt_id, &sent("b")));
+        assert!(roster.get_or_create_step_log(&id()).write(attempt_id, &sent("b")));
         let after_attempt = roster.finish(attempt_id, unknown_step(), now, 0.5);
         assert_eq!(after_attempt, AfterAttempt::Retry { retry_in: None });
         (roster, now)
@@ -298,7 +298,7 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     assert!(roster.get(&id()).is_some(), "it does not age out");
     assert!(roster.admit(much_later).is_none());
     assert!(roster.mark_steps_checked(&id()) && roster.retry(&id(), much_later));
-    assert!(roster.step_log(&id()).look(|ledger| {
+    assert!(roster.get_or_create_step_log(&id()).look(|ledger| {
         !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
     }));
     assert_eq!(roster.admit(much_later).unwrap().commitment.resume(), Some(Resume::Undo));
@@ -314,7 +314,7 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
 fn another_instances_success_leaves_what_was_done_here_and_names_it() {
     let (mut roster, now, attempt_id) = in_attempt();
     roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
-    roster.provisioned_elsewhere(&id());
+    roster.remove_provisioned_elsewhere(&id());
     assert_eq!(roster.take_abandoned_steps().len(), 1);
     assert_eq!(roster.take_finished_steps(), [id()]);
 }
@@ -356,11 +356,11 @@ fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
         }
         roster.restore_only_steps(id(), ledger, now);
         assert_eq!(counted(&roster), (0, 0), "it is about to be taken back");
-        let attempt_id = roster.admit_unfinished(now).unwrap().attempt_id;
+        let attempt_id = roster.start_unfinished(now).unwrap().attempt_id;
         roster.finish(attempt_id, outcome, now, 0.5);
         assert_eq!(counted(&roster), expected, "{cause}");
         // These servers need an operator's decision one by one.
-        let (hosts, undecided) = roster.failing_for(cause, now, 9);
+        let (hosts, undecided) = roster.select_for_bulk_retry(cause, now, 9);
         assert_eq!((hosts.len(), undecided), (1 - expected.1, expected.1), "{cause}");
         roster.forget(&id());
         assert_eq!(counted(&roster), (0, 0), "{cause}");
@@ -385,12 +385,12 @@ fn given_up_unanswered() -> (Roster, Instant) {
 fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps() {
     let (mut roster, now) = given_up_unanswered();
     roster.retry(&id(), now);
-    assert!(matches!(roster.admit_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
+    assert!(matches!(roster.start_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
     assert_eq!(roster.take_finished_steps(), []);
 
     let (mut roster, now) = given_up_unanswered();
     roster.confirm(&id(), now);
-    let remaining = roster.admit_unfinished(now).unwrap().commitment.resume();
+    let remaining = roster.start_unfinished(now).unwrap().commitment.resume();
     assert_eq!(
         remaining,
         Some(Resume::Restart { sent: false }),
@@ -400,6 +400,6 @@ fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps
     let (mut roster, now) = given_up_unanswered();
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert!(roster.admit_unfinished(later).is_none(), "it has gone, but may start with its configuration");
+    assert!(roster.start_unfinished(later).is_none(), "it has gone, but may start with its configuration");
     assert_eq!(roster.take_finished_steps(), []);
 }

@@ -106,9 +106,9 @@ fn pause_admits_unfinished_attempts() {
         Some(interrupted(None)),
     );
     let now = b.at(0);
-    assert!(b.roster.admit_unfinished(now).is_some());
+    assert!(b.roster.start_unfinished(now).is_some());
     let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
-    assert!(b.roster.admit_unfinished(now).is_none());
+    assert!(b.roster.start_unfinished(now).is_none());
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn restart_is_confirmed_once() {
         b.roster.note_end(attempt_id, true, None);
         let after = b.roster.finish(attempt_id, AttemptOutcome::Provisioned, b.at(2), 0.5);
         let late = (during_attempt..2).filter_map(|_| b.roster.confirm(&id(), b.at(3))).count();
-        let at_end = usize::from(after == AfterAttempt::Done { serves: true });
+        let at_end = usize::from(after == AfterAttempt::Done { is_in_service: true });
         assert_eq!(early + at_end + late, 1, "{during_attempt} during the cycle");
 
         b.roster.reprovision_requested(&id(), b.at(100));
