@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::servers::candidates_with;
+use super::servers::candidates_generic;
 use super::{LinkHandle, LinkState, ServerAddress, Servers, SrvResolver, websocket};
 
 /// Timeout of each lookup and connection.
@@ -75,20 +75,21 @@ impl OwnConnection {
 
     /// The addresses of the connected broker, one of which the connection uses. Empty while there is no connection.
     pub(crate) async fn addresses(&self, resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
-        let (number, known) = &mut *self.resolved.lock().await;
+        let (resolved_at_connect, addresses) = &mut *self.resolved.lock().await;
         let link = self.link.snapshot();
         let LinkState::Connected { server, .. } = &link.state else { return Vec::new() };
         let Ok(broker) = ServerAddress::parse(server) else { return Vec::new() };
 
-        if *number != link.connects || known.is_empty() {
-            *known = endpoints(&[broker], resolver).await.iter().map(|found| found.socket).collect();
-            *number = link.connects;
+        if *resolved_at_connect != link.connects || addresses.is_empty() {
+            *addresses = endpoints(&[broker], resolver).await.iter().map(|found| found.socket).collect();
+            *resolved_at_connect = link.connects;
         }
-        known.clone()
+        addresses.clone()
     }
 }
 
-/// Where `servers` leads, compared with the brokers in `ours`. The first of these steps that has a result decides:
+/// Where `servers` leads, compared with the brokers in `our_servers`. The first of these steps that has a result
+/// decides:
 ///
 /// 1. `servers` includes the broker to which we are connected. We only know that the connection uses one of the
 ///    addresses in `connected`, so `servers` has to include all of them.
@@ -97,11 +98,12 @@ impl OwnConnection {
 /// 4. The greetings from both lists are compared, which recognizes our brokers under other addresses.
 pub(crate) async fn destination(
     servers: &Servers,
-    ours: &Servers,
+    our_servers: &Servers,
     connected: &[SocketAddr],
     resolver: &dyn SrvResolver,
 ) -> Destination {
-    let (their_names, our_names) = tokio::join!(names(servers, resolver), names(ours, resolver));
+    let (their_names, our_names) =
+        tokio::join!(broker_addresses(servers, resolver), broker_addresses(our_servers, resolver));
 
     let began = Instant::now();
     let (their_addresses, our_addresses) =
@@ -115,15 +117,17 @@ pub(crate) async fn destination(
     if their_addresses.is_empty() {
         // The system doesn't say whether a name is unknown or its lookup has failed. DNS evidently works if our own
         // brokers are given by name and were resolved, and no lookup has timed out. Otherwise, ask DNS directly.
-        let has_found_a_name = our_names.iter().all(|broker| broker.host().parse::<IpAddr>().is_err());
-        let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
-        let is_gone = lookups_work || name_server_answers(servers, resolver).await;
-        return if is_gone { Destination::NoAddress } else { Destination::Unclear };
+        let are_our_brokers_named = our_names.iter().all(|broker| broker.host().parse::<IpAddr>().is_err());
+        let lookups_work = are_our_brokers_named && !their_names.is_empty() && began.elapsed() < TIMEOUT;
+        let has_no_address = lookups_work || name_server_answers(servers, resolver).await;
+        return if has_no_address { Destination::NoAddress } else { Destination::Unclear };
     }
 
-    let shared = their_addresses.iter().filter(|endpoint| has_socket(&our_addresses, endpoint.socket));
-    let mut asked: FuturesUnordered<_> = shared.map(|endpoint| greeting(endpoint, resolver)).collect();
-    while let Some(found) = asked.next().await {
+    let common_endpoints =
+        their_addresses.iter().filter(|endpoint| has_socket(&our_addresses, endpoint.socket));
+    let mut greetings_in_flight: FuturesUnordered<_> =
+        common_endpoints.map(|endpoint| greeting(endpoint, resolver)).collect();
+    while let Some(found) = greetings_in_flight.next().await {
         if found.is_some() {
             return Destination::Ours;
         }
@@ -138,13 +142,13 @@ fn has_socket(endpoints: &[Endpoint], socket: SocketAddr) -> bool {
     endpoints.iter().any(|endpoint| endpoint.socket == socket)
 }
 
-fn compare_greetings(found: &[Greeting], ours: &[Greeting]) -> Destination {
-    let is_ours = |broker: &Greeting| ours.iter().any(|own| own.server_id == broker.server_id);
+fn compare_greetings(found: &[Greeting], our_greetings: &[Greeting]) -> Destination {
+    let is_our_broker = |broker: &Greeting| our_greetings.iter().any(|own| own.server_id == broker.server_id);
     let may_share_cluster = found.iter().any(|broker| broker.cluster.is_some());
 
-    if found.iter().any(is_ours) {
+    if found.iter().any(is_our_broker) {
         Destination::Ours
-    } else if ours.is_empty() || may_share_cluster {
+    } else if our_greetings.is_empty() || may_share_cluster {
         Destination::Unclear
     } else if found.is_empty() {
         Destination::NoAnswer
@@ -167,9 +171,9 @@ async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> b
 }
 
 /// The listed brokers, or those in the SRV records.
-async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<ServerAddress> {
+async fn broker_addresses(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<ServerAddress> {
     let fixed_order = || 0;
-    let found = timeout(TIMEOUT, candidates_with(servers, resolver, &fixed_order)).await;
+    let found = timeout(TIMEOUT, candidates_generic(servers, resolver, &fixed_order)).await;
 
     let mut brokers = found.map_or_default(|found| found.addresses);
     brokers.truncate(MAX_ADDRESSES);

@@ -88,7 +88,7 @@ impl BucketSpec {
         format!("nats kv add {name} --history=1 --ttl={seconds}s --replicas={replicas} --storage=file")
     }
 
-    fn missing(&self, replicas: usize, reason: &str) -> BucketFault {
+    fn missing_fault(&self, replicas: usize, reason: &str) -> BucketFault {
         BucketFault::Missing { reason: printable(reason), command: self.command(replicas) }
     }
 
@@ -165,12 +165,12 @@ pub(super) async fn open(
     if !client.is_server_compatible(2, 10, 8) {
         let version = client.server_info().version;
         let reason = format!("creating it needs nats-server 2.10.8 or later, and the broker has {version}");
-        return Err(CreateFailure::other(spec.missing(replicas, &reason)));
+        return Err(CreateFailure::other(spec.missing_fault(replicas, &reason)));
     }
 
     let created = context.create_key_value(spec.config(replicas)).await;
     let store = created.map_err(|error| CreateFailure {
-        error: spec.missing(replicas, &chain(&error)),
+        error: spec.missing_fault(replicas, &chain(&error)),
         refuses_replicas: is_not_clustered(&error),
     })?;
 
@@ -194,7 +194,7 @@ fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> B
         // Status 503 means "unavailable". That is only permanent if JetStream is disabled for the account.
         let is_temporary = reason.code() == 503 && reason.error_code() != NOT_ENABLED;
         if !is_temporary {
-            return spec.missing(replicas, &reason.to_string());
+            return spec.missing_fault(replicas, &reason.to_string());
         }
     }
 
@@ -203,7 +203,7 @@ fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> B
     let cause = error.source().and_then(|source| source.downcast_ref::<jetstream::context::RequestError>());
     let is_disabled =
         cause.is_some_and(|cause| cause.kind() == jetstream::context::RequestErrorKind::NoResponders);
-    if is_disabled { spec.missing(replicas, &reason) } else { BucketFault::Asking(printable(&reason)) }
+    if is_disabled { spec.missing_fault(replicas, &reason) } else { BucketFault::Asking(printable(&reason)) }
 }
 
 const NOT_ENABLED: jetstream::ErrorCode = jetstream::ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT;
@@ -223,8 +223,7 @@ pub(super) const NOT_CLUSTERED: u64 = 10_074;
 /// Error code for "no message found".
 const NO_MESSAGE: u64 = 10_037;
 
-/// Maximum response size, in bytes.
-const MAX_ANSWER: usize = 256 * 1024;
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
 /// The address of a key for compare-and-set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -306,7 +305,7 @@ struct StreamConfig {
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct StoredMessageReply {
     message: StoredMessage,
 }
 
@@ -320,17 +319,17 @@ struct StoredMessage {
 impl CasKey {
     /// The subject to publish writes to.
     pub fn subject(&self) -> String {
-        let own = self.own_subject();
+        let own = self.subject_in_account();
         if self.prefix.is_empty() { own } else { format!("{}.{own}", self.prefix) }
     }
 
     /// The key's subject within the account that owns the bucket.
-    fn own_subject(&self) -> String {
+    fn subject_in_account(&self) -> String {
         format!("$KV.{}.{}", self.bucket, self.key)
     }
 
     /// The subject of a request about the stream that holds the bucket.
-    fn api(&self, verb: &str) -> String {
+    fn api_subject(&self, verb: &str) -> String {
         let prefix = if self.prefix.is_empty() { "$JS.API" } else { &self.prefix };
         format!("{prefix}.{verb}.KV_{}", self.bucket)
     }
@@ -360,8 +359,9 @@ impl ApiError {
 impl LinkHandle {
     /// TTL of the values in the key's bucket; zero means that they never expire.
     pub(crate) async fn cas_ttl(&self, key: &CasKey, timeout: Duration) -> Result<Duration, CasFault> {
-        let reply =
-            self.request_jetstream(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout).await?;
+        let reply = self
+            .request_jetstream(key.api_subject("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout)
+            .await?;
         let info: StreamInfo = reply.result(&key.bucket)?;
         Ok(Duration::from_nanos(info.config.max_age))
     }
@@ -379,18 +379,18 @@ impl LinkHandle {
         Ok(BucketUsage { bytes: state.bytes, max_bytes })
     }
 
-    /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist
-    /// or has expired. Returns the sequence number of this write.
+    /// Writes the key if its last write has the sequence number `expected_sequence`; 0 means that the key does not
+    /// exist or has expired. Returns the sequence number of this write.
     pub(crate) async fn cas_write(
         &self,
         key: &CasKey,
         value: &[u8],
-        after: u64,
+        expected_sequence: u64,
         timeout: Duration,
     ) -> Result<u64, CasFault> {
         let subject = key.subject();
         let mut headers = HeaderMap::new();
-        headers.insert(EXPECTED_SEQUENCE, after.to_string().as_str());
+        headers.insert(EXPECTED_SEQUENCE, expected_sequence.to_string().as_str());
 
         let reply =
             self.request_jetstream(subject, Some(headers), value.to_vec(), &key.bucket, timeout).await?;
@@ -405,16 +405,18 @@ impl LinkHandle {
         key: &CasKey,
         timeout: Duration,
     ) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
-        let request = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
-        let reply: ApiReply<Stored> =
-            self.request_jetstream(key.api("STREAM.MSG.GET"), None, request, &key.bucket, timeout).await?;
+        let request = serde_json::json!({"last_by_subj": key.subject_in_account()}).to_string().into_bytes();
+        let reply: ApiReply<StoredMessageReply> = self
+            .request_jetstream(key.api_subject("STREAM.MSG.GET"), None, request, &key.bucket, timeout)
+            .await?;
         if reply.has_error(&[NO_MESSAGE]) {
             return Ok(None);
         }
 
-        let Stored { message } = reply.result(&key.bucket)?;
-        let value =
-            base64::engine::general_purpose::STANDARD.decode(message.data).map_err(|_| unreadable())?;
+        let StoredMessageReply { message } = reply.result(&key.bucket)?;
+        let value = base64::engine::general_purpose::STANDARD
+            .decode(message.data)
+            .map_err(|_| unreadable_response())?;
         Ok(Some((message.seq, value)))
     }
 
@@ -469,8 +471,8 @@ impl LinkHandle {
         }
 
         // The library's timeout covers only the reply; sending can block too.
-        let with_sending = timeout + timeout / 2;
-        let response = tokio::time::timeout(with_sending, client.request(subject, request)).await;
+        let total_timeout = timeout + timeout / 2;
+        let response = tokio::time::timeout(total_timeout, client.request(subject, request)).await;
         let is_timeout = match &response {
             Ok(Ok(_)) => false,
             Ok(Err(error)) => error.kind() == RequestErrorKind::TimedOut,
@@ -478,15 +480,15 @@ impl LinkHandle {
         };
 
         let reply: Result<ApiReply<T>, _> = match response {
-            Ok(Ok(message)) if message.payload.len() > MAX_ANSWER => {
+            Ok(Ok(message)) if message.payload.len() > MAX_RESPONSE_BYTES => {
                 Err(CasFault::Other("the broker's response is too large".to_owned()))
             }
-            Ok(Ok(message)) => serde_json::from_slice(&message.payload).map_err(|_| unreadable()),
+            Ok(Ok(message)) => serde_json::from_slice(&message.payload).map_err(|_| unreadable_response()),
             Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
                 Err(CasFault::NoBucket { bucket: bucket.to_owned() })
             }
             Ok(Err(error)) => Err(CasFault::Other(printable(&error.to_string()))),
-            Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(with_sending)))),
+            Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(total_timeout)))),
         };
 
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
@@ -510,7 +512,7 @@ impl<T> ApiReply<T> {
     pub(super) fn result(self, bucket: &str) -> Result<T, CasFault> {
         match self.error {
             Some(error) => Err(error.fault(bucket)),
-            None => self.result.ok_or_else(unreadable),
+            None => self.result.ok_or_else(unreadable_response),
         }
     }
 }
@@ -523,7 +525,7 @@ fn purge_result(reply: &ApiReply<serde::de::IgnoredAny>, bucket: &str) -> Result
     }
 }
 
-fn unreadable() -> CasFault {
+fn unreadable_response() -> CasFault {
     CasFault::Other("the broker's response cannot be read".to_owned())
 }
 

@@ -107,7 +107,7 @@ impl LinkInstance {
             let now = (self.parts.clock)().seconds();
             tokio::time::sleep(check_interval(&certificate, now)).await;
 
-            let Ok(probe) = self.attempt(&address, &connected.caller).await else { continue };
+            let Ok(probe) = self.connect_to(&address, &connected.caller).await else { continue };
             probe.session.close().await;
 
             certificate = probe.certificate.unwrap_or(certificate);
@@ -118,8 +118,8 @@ impl LinkInstance {
 
 /// The time until the next handshake. `now` is in Unix seconds.
 ///
-/// Within 30 days of the expiry (`ends_soon`), operators are warned about the certificate. The interval is then
-/// short, and shrinks towards the expiry, so that a replacement is noticed quickly.
+/// Within 30 days of the expiry, operators are warned about the certificate. The interval is then short, and shrinks
+/// towards the expiry, so that a replacement is noticed quickly.
 fn check_interval(certificate: &PresentedCertificate, now: i64) -> Duration {
     if certificate.ends_soon(now) {
         let to_expiry = certificate.expires.abs_diff(now);

@@ -47,13 +47,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After a connection that lasted at least this long, the link reconnects without a wait and the backoff
 /// starts again.
-const GOOD_CONNECTION: Duration = Duration::from_secs(10);
+const STABLE_CONNECTION_AFTER: Duration = Duration::from_secs(10);
 
 /// Minimum time between two log messages of the same kind.
 const LOG_PERIOD: Duration = Duration::from_mins(1);
 
 /// Waits between connection rounds, in milliseconds. The last one repeats.
-const WAITS: [u64; 44] = [
+const RETRY_WAITS_MS: [u64; 44] = [
     500, 750, 1_000, 1_500, 2_000, 2_500, 3_000, 3_500, 4_000, 4_500, 5_000, 5_500, 5_750, 6_000, 6_500,
     7_000, 7_500, 8_000, 8_500, 9_000, 9_500, 10_000, 10_500, 10_750, 11_000, 11_500, 12_000, 12_500, 13_000,
     13_500, 14_000, 14_500, 15_000, 15_500, 15_750, 16_000, 16_500, 17_000, 17_500, 18_000, 18_500, 19_000,
@@ -63,7 +63,7 @@ const WAITS: [u64; 44] = [
 /// The wait before round `round` (0 is the first wait): up to 20 s, with a jitter of ±50 %. `random` is
 /// uniform over all of `u32`.
 pub(crate) fn retry_wait(round: usize, random: u32) -> Duration {
-    let base = WAITS.get(round).copied().unwrap_or(20_000);
+    let base = RETRY_WAITS_MS.get(round).copied().unwrap_or(20_000);
     let jitter = base.saturating_mul(u64::from(random)) / u64::from(u32::MAX);
     Duration::from_millis(base / 2 + jitter)
 }
@@ -82,7 +82,7 @@ struct LoggedKind {
 
 impl RepeatedMessages {
     /// Returns the line to log now, or `None` if it is suppressed.
-    pub(super) fn line(&mut self, kind: &'static str, text: &str, now: Instant) -> Option<String> {
+    pub(super) fn line_to_log(&mut self, kind: &'static str, text: &str, now: Instant) -> Option<String> {
         let Some(LoggedKind { logged_at, suppressed }) = self.0.get_mut(kind) else {
             self.0.insert(kind, LoggedKind { logged_at: now, suppressed: 0 });
             return Some(text.to_owned());
@@ -145,20 +145,16 @@ impl LinkInstance {
         self.close_predecessor().await;
 
         let mut failed_rounds: usize = 0;
-        // The other brokers of the cluster, as advertised by the last broker.
         let mut advertised = Vec::new();
-        // The broker that the link has just left because JetStream kept failing there.
         let mut avoided: Option<String> = None;
 
-        // `number` identifies this instance of the actor, and `shared` is the state that outlives it.
         while self.shared.is_current(self.number) {
-            match self.round(&advertised, avoided.as_deref()).await {
+            match self.try_all_brokers(&advertised, avoided.as_deref()).await {
                 Ok(connected) => {
                     let began = Instant::now();
                     advertised = connected.session.advertised();
-                    let end = self.serve(&connected).await;
+                    let end = self.run_connection(&connected).await;
 
-                    // True if the link is leaving this broker because its JetStream keeps failing.
                     let is_isolated = self.shared.note_disconnect(&connected.server);
                     avoided = is_isolated.then(|| connected.server.clone());
                     self.disconnect(&connected, &end).await;
@@ -173,7 +169,7 @@ impl LinkInstance {
                         }
                     }
 
-                    if began.elapsed() >= GOOD_CONNECTION {
+                    if began.elapsed() >= STABLE_CONNECTION_AFTER {
                         failed_rounds = 0;
                         continue;
                     }
@@ -188,13 +184,13 @@ impl LinkInstance {
             failed_rounds = failed_rounds.saturating_add(1);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = self.shared.replaced(self.number) => return,
+                () = self.shared.wait_until_replaced(self.number) => return,
             }
         }
     }
 
-    /// Shortens the deadlines of open requests and interrupts running scans (`connection_lost`), withdraws the session
-    /// from the handle, and closes it.
+    /// Shortens the deadlines of open requests and interrupts running scans, withdraws the session from the handle, and
+    /// closes it.
     async fn disconnect(&self, connected: &Connected, end: &ConnectionEnd) {
         self.connection_lost();
 
@@ -219,13 +215,12 @@ impl LinkInstance {
     ///
     /// If all fail, the most relevant fault is returned: refused credentials, then a problem with TLS or our own
     /// files, and then a network error.
-    async fn round(
+    async fn try_all_brokers(
         &self,
         advertised: &[ServerAddress],
         avoided: Option<&str>,
     ) -> Result<Connected, RoundFailure> {
-        // Our caller ID, which is the name by which Choria knows this client.
-        let caller = load(self.parts.credentials.caller()).await;
+        let caller = load_with_timeout(self.parts.credentials.caller()).await;
         let caller = caller.map_err(|fault| RoundFailure { address: None, fault })?;
 
         let found =
@@ -233,19 +228,19 @@ impl LinkInstance {
 
         // No server may get a certificate for the name of a broker, so these names are *reserved*. After trouble
         // with DNS, the addresses are only a guess, and are not reserved until a broker answers there.
-        match &found.trouble {
-            Some(trouble) => self.log_limited("resolve", trouble),
+        match &found.dns_problem {
+            Some(dns_problem) => self.log_limited("resolve", dns_problem),
             None => self.reserve_names(&found.addresses),
         }
         self.reserve_names(advertised);
 
         let mut addresses = connection_order(found.addresses, advertised, avoided);
-        let reason = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
+        let reason = found.dns_problem.unwrap_or_else(|| "no broker is configured".to_owned());
         let mut failure = RoundFailure { address: None, fault: ConnectFault::Network(reason) };
 
         // `next_broker` prefers the broker of another link of this process, and otherwise keeps the order.
         while let Some(address) = self.shared.next_broker(&mut addresses, avoided) {
-            match self.attempt(&address, &caller).await {
+            match self.connect_to(&address, &caller).await {
                 Ok(connected) => {
                     self.settings.reserved_names.add(address.host());
                     return Ok(connected);
@@ -267,12 +262,12 @@ impl LinkInstance {
     }
 
     /// Connects and authenticates to one broker, without subscribing to anything.
-    pub(super) async fn attempt(
+    pub(super) async fn connect_to(
         &self,
         address: &ServerAddress,
         caller: &str,
     ) -> Result<Connected, ConnectFault> {
-        let tls = load(self.parts.credentials.tls_config()).await?;
+        let tls = load_with_timeout(self.parts.credentials.tls_config()).await?;
         let server = address.to_string();
         let caller_prefix = self.reply_digests.borrow().of(&server).prefix(&self.settings.collective, caller);
         let attempt = Attempt {
@@ -280,7 +275,7 @@ impl LinkInstance {
             tls,
             require_tls: self.settings.require_tls,
             name: self.settings.identity.clone(),
-            inbox_prefix: self.inbox(&caller_prefix),
+            inbox_prefix: self.inbox_prefix(&caller_prefix),
             timeout: self.settings.connect_timeout,
             ping_interval: self.settings.ping_interval,
             credentials: Arc::clone(&self.parts.credentials),
@@ -288,8 +283,6 @@ impl LinkInstance {
 
         let (session, certificate) = PresentedCertificate::observe(self.parts.broker.connect(attempt)).await;
 
-        // `OwnCalls` adds a random token, so that links with the same caller ID don't get each other's replies. A
-        // `Plain` link makes no calls to servers.
         let reply_prefix = match self.settings.inbox {
             Inbox::OwnCalls => format!("{caller_prefix}.{}", self.inbox_name),
             Inbox::Calls | Inbox::Plain => caller_prefix.clone(),
@@ -305,7 +298,7 @@ impl LinkInstance {
     }
 
     /// Prefix of the client library's own inboxes. The library appends a random token.
-    fn inbox(&self, caller_prefix: &str) -> String {
+    fn inbox_prefix(&self, caller_prefix: &str) -> String {
         match self.settings.inbox {
             Inbox::Calls | Inbox::OwnCalls => caller_prefix.to_owned(),
             Inbox::Plain => format!("_INBOX.{}", self.inbox_name),
@@ -313,7 +306,7 @@ impl LinkInstance {
     }
 
     /// Subscribes, announces the connection, and handles incoming messages until the connection has to end.
-    async fn serve(&self, connected: &Connected) -> ConnectionEnd {
+    async fn run_connection(&self, connected: &Connected) -> ConnectionEnd {
         let (first, rest) = match self.subscribe(connected).await {
             Ok(subscribed) => subscribed,
             Err(detail) => return ConnectionEnd::Lost(detail),
@@ -332,12 +325,10 @@ impl LinkInstance {
 
         let mut arriving = futures::stream::iter(first).chain(rest);
         let mut jetstream = self.shared.jetstream.subscribe();
-        // A broker can reload its certificate and keep its connections, so `follow_certificate` makes a new
-        // handshake periodically to see the current one.
-        let mut following = std::pin::pin!(self.follow_certificate(connected));
+        let mut certificate_checks = std::pin::pin!(self.follow_certificate(connected));
         loop {
             tokio::select! {
-                never = &mut following => match never {},
+                never = &mut certificate_checks => match never {},
                 _ = jetstream.wait_for(|health| *health == JetStreamHealth::Lost) => {
                     let detail = format!("disconnecting from {}, because JetStream on that broker does not answer", connected.server);
                     return ConnectionEnd::Lost(detail);
@@ -347,7 +338,7 @@ impl LinkInstance {
                         return end;
                     }
                 }
-                () = self.shared.replaced(self.number) => return ConnectionEnd::Replaced,
+                () = self.shared.wait_until_replaced(self.number) => return ConnectionEnd::Replaced,
             }
         }
     }
@@ -395,7 +386,7 @@ impl LinkInstance {
     async fn subscribe(&self, connected: &Connected) -> Result<(Option<Arrived>, Arrivals), String> {
         let subscribing = async {
             let mut streams = self.subscribe_to_replies(connected).await?;
-            let first = self.first_reaction(connected, &mut streams).await;
+            let first = self.probe_reply_subscription(connected, &mut streams).await;
             self.subscribe_to_events(connected, &mut streams).await?;
 
             // The broker processes a connection's commands in order, so it knows the subscriptions before it
@@ -418,7 +409,7 @@ impl LinkInstance {
         let own_replies = format!("{}.>", connected.reply_prefix);
         let subject = match self.settings.inbox {
             Inbox::Calls | Inbox::OwnCalls => own_replies.clone(),
-            Inbox::Plain => format!("{}.end", self.inbox(&connected.caller_prefix)),
+            Inbox::Plain => format!("{}.end", self.inbox_prefix(&connected.caller_prefix)),
         };
         let replies = connected.session.subscribe(subject).await?;
         streams.push(replies.map(Arrived::Reply).chain(futures::stream::iter([Arrived::Ended])).boxed());
@@ -441,7 +432,11 @@ impl LinkInstance {
     ///
     /// A broker doesn't confirm a subscription, but if it refuses one, the refusal arrives before the broker
     /// delivers or refuses that message.
-    async fn first_reaction(&self, connected: &Connected, streams: &mut Arrivals) -> Option<Arrived> {
+    async fn probe_reply_subscription(
+        &self,
+        connected: &Connected,
+        streams: &mut Arrivals,
+    ) -> Option<Arrived> {
         if self.settings.inbox == Inbox::Plain {
             return None;
         }
@@ -467,7 +462,7 @@ impl LinkInstance {
 
     /// Makes the connection available to the handle and to waiting requests, and reports it.
     fn announce(&self, connected: &Connected) {
-        self.count(|counters| counters.connects += 1);
+        self.update_counters(|counters| counters.connects += 1);
         self.shared.condition.send_replace(LinkCondition {
             broker: connected.server.clone(),
             certificate: connected.certificate,
@@ -477,7 +472,7 @@ impl LinkInstance {
 
         let server_name = connected.session.server_name();
         let detail = format!("connected to {} (broker {})", connected.server, printable(&server_name));
-        self.repeated.borrow_mut().reset();
+        self.repeated_messages.borrow_mut().reset();
 
         // Set the session before the state: whoever sees the state "connected" must find the session.
         self.shared.session.send_replace(Some(Arc::clone(&connected.session)));
@@ -500,10 +495,10 @@ impl LinkInstance {
             return;
         }
 
-        // The sink fails if its receiver can't take the event. `stage` labels the metric of dropped events.
+        // The sink fails if its receiver can't take the event.
         let delivered = sink(message.payload);
         if delivered.is_err() {
-            self.count(|counters| counters.dropped += 1);
+            self.update_counters(|counters| counters.dropped += 1);
             self.parts.report(LinkEvent::SightingDropped { stage });
         }
     }
@@ -512,7 +507,7 @@ impl LinkInstance {
     fn report_fault(&self, address: Option<&ServerAddress>, fault: &ConnectFault, failed_rounds: usize) {
         let refused = fault.is_refusal();
         if refused {
-            self.count(|counters| counters.refused_logins += 1);
+            self.update_counters(|counters| counters.refused_logins += 1);
         }
 
         let mut text = match address {
@@ -545,7 +540,7 @@ impl LinkInstance {
 
     /// Passes on a notice about the open connection, rate-limited.
     fn report_notice(&self, notice: &str) {
-        let line = self.repeated.borrow_mut().line("notice", notice, Instant::now());
+        let line = self.repeated_messages.borrow_mut().line_to_log("notice", notice, Instant::now());
         let Some(detail) = line else { return };
 
         match self.shared.notice_sink.get() {
@@ -556,7 +551,7 @@ impl LinkInstance {
 
     /// Logs a problem, rate-limited.
     fn log_limited(&self, kind: &'static str, text: &str) {
-        let line = self.repeated.borrow_mut().line(kind, text, Instant::now());
+        let line = self.repeated_messages.borrow_mut().line_to_log(kind, text, Instant::now());
         if let Some(detail) = line {
             let connected = self.connected.borrow().is_some();
             self.parts.report(LinkEvent::ConnectionChanged { connected, detail });
@@ -570,8 +565,9 @@ fn connection_order(
     advertised: &[ServerAddress],
     avoided: Option<&str>,
 ) -> Vec<ServerAddress> {
-    let unknown: Vec<_> = advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
-    addresses.extend(unknown);
+    let additional: Vec<_> =
+        advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
+    addresses.extend(additional);
 
     if let Some(avoided) = avoided {
         // The sort is stable, so the others keep their order.
@@ -581,7 +577,7 @@ fn connection_order(
 }
 
 /// Waits for a part of the credentials, with a timeout.
-async fn load<T>(credentials: CredentialsFuture<T>) -> Result<T, ConnectFault> {
+async fn load_with_timeout<T>(credentials: CredentialsFuture<T>) -> Result<T, ConnectFault> {
     match tokio::time::timeout(SETUP_TIMEOUT, credentials).await {
         Ok(loaded) => loaded.map_err(|error| ConnectFault::Credentials(error.to_string())),
         Err(_) => Err(ConnectFault::Credentials("load the credentials: timed out".to_owned())),

@@ -28,7 +28,7 @@ const MAX_REPLY_BYTES: usize = 64 * 1024;
 
 /// A discovery that is collecting replies.
 pub(super) struct DiscoveryRun {
-    window: Window,
+    window: ReplyWindow,
     sink: IdentitySink,
     /// Number of hosts for which the sink had no room.
     dropped: usize,
@@ -38,15 +38,14 @@ pub(super) struct DiscoveryRun {
 impl LinkInstance {
     /// Broadcasts a discovery request and collects replies until the discovery window closes.
     pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
-        let connected = self.connection(self.settings.reconnect_grace).await?;
+        let connected = self.wait_for_connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
         let filter = Filter::for_agent("choria_provision");
-        // This encodes and signs the request. `None` marks it as a discovery instead of a call to one server. The 0 is
-        // the offset for a server's wrong clock, which doesn't apply to a broadcast. `id` identifies the replies.
-        let (id, bytes) = self.request(&connected, None, filter, ping, 0).await?;
+        // A broadcast goes to no single server, so it has no clock offset.
+        let (id, bytes) = self.signed_request(&connected, None, filter, ping, 0).await?;
 
         let window =
-            Window::new(Instant::now(), self.settings.discovery_window, self.settings.discovery_timeout);
+            ReplyWindow::new(Instant::now(), self.settings.discovery_window, self.settings.discovery_timeout);
         let first_reply = Rc::new(Notify::new());
         let run = DiscoveryRun { window, sink, dropped: 0, first_reply: Rc::clone(&first_reply) };
         self.discoveries.borrow_mut().insert(id.clone(), run);
@@ -63,7 +62,7 @@ impl LinkInstance {
         let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
         let took = run.window.started.elapsed();
         Ok(Discovered {
-            found: run.window.found(),
+            found: run.window.found_count(),
             dropped: run.dropped,
             duplicate_names: run.window.duplicate_names,
             took,
@@ -98,11 +97,11 @@ impl LinkInstance {
 
         let mut runs = self.discoveries.borrow_mut();
         let Some(run) = runs.get_mut(id) else { return };
-        if run.window.found() == 0 {
+        if run.window.found_count() == 0 {
             run.first_reply.notify_one();
         }
 
-        let is_new = run.window.handle(&identity, Instant::now());
+        let is_new = run.window.record_reply(&identity, Instant::now());
         if !is_new {
             return;
         }
@@ -110,7 +109,7 @@ impl LinkInstance {
         let delivered = (run.sink)(identity);
         if delivered.is_err() {
             run.dropped += 1;
-            self.count(|counters| counters.dropped += 1);
+            self.update_counters(|counters| counters.dropped += 1);
             self.parts.report(LinkEvent::SightingDropped { stage: "discovery" });
         }
     }
@@ -153,10 +152,10 @@ pub(super) fn verify_discovery_reply(
 }
 
 /// The time in which replies are accepted, and who has replied. The window closes when no reply has arrived for
-/// `quiet`, or at `deadline`. Before the first reply, only `deadline` applies.
+/// `quiet_limit`, or at `deadline`. Before the first reply, only `deadline` applies.
 #[derive(Debug)]
-struct Window {
-    quiet: Duration,
+struct ReplyWindow {
+    quiet_limit: Duration,
     deadline: Instant,
     started: Instant,
     last_reply: Option<Instant>,
@@ -166,11 +165,11 @@ struct Window {
     duplicate_names: BTreeSet<Identity>,
 }
 
-impl Window {
-    /// Starts a discovery that ends after `quiet` without a reply, and after `timeout` at the latest.
-    fn new(now: Instant, quiet: Duration, timeout: Duration) -> Self {
+impl ReplyWindow {
+    /// Starts a discovery that ends after `quiet_limit` without a reply, and after `timeout` at the latest.
+    fn new(now: Instant, quiet_limit: Duration, timeout: Duration) -> Self {
         Self {
-            quiet,
+            quiet_limit,
             deadline: now + timeout,
             started: now,
             last_reply: None,
@@ -182,7 +181,7 @@ impl Window {
 
     /// Records a reply from `identity`. Returns true if it is the host's first one and within
     /// [`MAX_REPLIES`].
-    fn handle(&mut self, identity: &Identity, now: Instant) -> bool {
+    fn record_reply(&mut self, identity: &Identity, now: Instant) -> bool {
         if self.replies >= MAX_REPLIES {
             return false;
         }
@@ -200,13 +199,13 @@ impl Window {
     /// When the discovery ends if no further reply arrives.
     fn ends_at(&self) -> Instant {
         match self.last_reply {
-            Some(last_reply) => self.deadline.min(last_reply + self.quiet),
+            Some(last_reply) => self.deadline.min(last_reply + self.quiet_limit),
             None => self.deadline,
         }
     }
 
     /// Number of different hosts so far.
-    fn found(&self) -> usize {
+    fn found_count(&self) -> usize {
         self.found.len()
     }
 }
@@ -222,14 +221,14 @@ mod tests {
     /// identity).
     fn check(replies: &[(u64, &str)], end_ms: u64, found: usize) {
         let start = Instant::now();
-        let mut window = Window::new(start, WINDOW, LIMIT);
+        let mut window = ReplyWindow::new(start, WINDOW, LIMIT);
         for (at, name) in replies {
             let now = start + Duration::from_millis(*at);
             assert!(now < window.ends_at(), "a reply after {at} ms comes too late");
-            window.handle(&Identity::parse(name).unwrap(), now);
+            window.record_reply(&Identity::parse(name).unwrap(), now);
         }
         assert_eq!(window.ends_at(), start + Duration::from_millis(end_ms));
-        assert_eq!(window.found(), found);
+        assert_eq!(window.found_count(), found);
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub struct Answered {
 #[derive(Default)]
 struct FakeState {
     /// The errors with which the next connection attempts fail.
-    script: VecDeque<ConnectFault>,
+    next_connect_faults: VecDeque<ConnectFault>,
     attempts: Vec<ServerAddress>,
     published: Vec<RawMessage>,
     subscribers: Vec<(String, mpsc::UnboundedSender<RawMessage>)>,
@@ -74,7 +74,7 @@ impl FakeBroker {
     /// Makes the next connection attempts fail with these errors, in order.
     #[cfg(test)]
     pub(crate) fn fail_next(&self, faults: impl IntoIterator<Item = ConnectFault>) {
-        self.state().script.extend(faults);
+        self.state().next_connect_faults.extend(faults);
     }
 
     /// Sets the function that produces the responses to published messages.
@@ -170,14 +170,13 @@ impl Broker for FakeBroker {
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
         let broker = self.clone();
         async move {
-            // An `Attempt` is one try to connect to one address. The credentials are not checked, but are requested so
-            // that a failure to read them fails the connection.
+            // The credentials are not checked, but are requested so that a failure to read them fails the connection.
             let login = attempt.credentials.login(None).await;
             login.map_err(|error| ConnectFault::Credentials(error.to_string()))?;
 
             let mut state = broker.state();
             state.attempts.push(attempt.address);
-            if let Some(fault) = state.script.pop_front() {
+            if let Some(fault) = state.next_connect_faults.pop_front() {
                 return Err(fault);
             }
             state.connections += 1;
@@ -305,15 +304,15 @@ impl BrokerCredentials for FakeCredentials {
 /// An attempt to connect to a real broker that needs neither TLS nor credentials.
 #[cfg(test)]
 pub(crate) fn plain_attempt(address: ServerAddress) -> Attempt {
-    let patience = std::time::Duration::from_mins(1);
+    let timeout = std::time::Duration::from_mins(1);
     Attempt {
         address,
         tls: None,
         require_tls: false,
         name: "test".to_owned(),
         inbox_prefix: "_INBOX".to_owned(),
-        timeout: patience,
-        ping_interval: patience,
+        timeout: timeout,
+        ping_interval: timeout,
         credentials: Arc::new(FakeCredentials::new("choria=test")),
     }
 }

@@ -21,9 +21,9 @@ use super::LinkHandle;
 use super::bucket::{Ack, ApiReply, CasFault, CreateFailure, NOT_CLUSTERED};
 
 /// Error code for "maximum messages exceeded".
-const FULL: u64 = 10_077;
+const MAX_MESSAGES_EXCEEDED: u64 = 10_077;
 /// Error codes for a message or stream that does not exist.
-const GONE: [u64; 4] = [10_037, 10_043, 10_057, 10_059];
+const NOT_FOUND_CODES: [u64; 4] = [10_037, 10_043, 10_057, 10_059];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GovernorError {
@@ -119,33 +119,31 @@ impl LinkHandle {
                 }
             }
         };
-        // Without a configured number, this tries 3 replicas if the broker reports a cluster, and falls back to 1 if
-        // the broker refuses them. A Choria broker reports a cluster even if it has no peers.
         self.with_replicas(spec.replicas, create).await
     }
 
     /// Takes a slot and returns its number.
     ///
-    /// `None` if the governor is full, or `previous` is not its latest slot. With `previous`, a caller that has
-    /// counted the slots can keep to a lower limit of its own, because the request fails if another instance has
-    /// taken a slot since.
+    /// `None` if the governor is full, or `expected_last_slot` is not its latest slot. With `expected_last_slot`, a
+    /// caller that has counted the slots can keep to a lower limit of its own, because the request fails if another
+    /// instance has taken a slot since.
     pub(crate) async fn governor_enter(
         &self,
         spec: &GovernorSpec,
         holder: &str,
-        previous: Option<u64>,
+        expected_last_slot: Option<u64>,
         timeout: Duration,
     ) -> Result<Option<u64>, GovernorError> {
-        let headers = previous.map(|previous| {
+        let headers = expected_last_slot.map(|expected_last_slot| {
             let mut headers = HeaderMap::new();
-            headers.insert("Nats-Expected-Last-Sequence", previous.to_string().as_str());
+            headers.insert("Nats-Expected-Last-Sequence", expected_last_slot.to_string().as_str());
             headers
         });
 
         let reply =
             self.request_jetstream::<Ack>(spec.subject(), headers, holder.into(), &spec.name, timeout).await;
         let reply = reply.map_err(|fault| spec.error(fault))?;
-        if reply.has_error(&[FULL]) {
+        if reply.has_error(&[MAX_MESSAGES_EXCEEDED]) {
             return Ok(None);
         }
 
@@ -167,7 +165,7 @@ impl LinkHandle {
         let request = json!({"seq": slot, "no_erase": true});
         let reply = self.request_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
         let reply = reply.map_err(|fault| spec.error(fault))?;
-        if reply.has_error(&GONE) {
+        if reply.has_error(&NOT_FOUND_CODES) {
             return Ok(());
         }
 

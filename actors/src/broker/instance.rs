@@ -3,7 +3,7 @@
 //! methods.
 //!
 //! A call is signed, entered into the table of `pending.rs`, and published. The caller then gets exactly one
-//! result: from `handle_reply`, from `expire` at the deadline, or from `end` if the actor stops.
+//! result: from `handle_reply`, from `expire_requests` at the deadline, or from `end` if the actor stops.
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 //!
@@ -28,7 +28,7 @@ use zeroize::Zeroizing;
 use super::connecting::RepeatedMessages;
 use super::discovery::DiscoveryRun;
 use super::messages::{AgentCall, AgentReply, LinkError, LinkSnapshot, LinkState};
-use super::pending::{Expected, PendingRequests, ReplyOutcome};
+use super::pending::{ExpectedReply, PendingRequests, ReplyOutcome};
 use super::reply_digest::ReplyDigests;
 use super::scan::Scans;
 use super::settings::LinkSettings;
@@ -97,10 +97,10 @@ pub(super) struct LinkInstance {
     /// Which digest of our caller ID, MD5 or SHA-256, the reply subjects use on each broker.
     pub(super) reply_digests: RefCell<ReplyDigests>,
     pub(super) connection_changed: Notify,
-    /// Wakes `expire`, because the earliest deadline may have changed.
+    /// Wakes `expire_requests`, because the earliest deadline may have changed.
     pub(super) deadlines_changed: Notify,
     /// Limits the rate of repeated log messages.
-    pub(super) repeated: RefCell<RepeatedMessages>,
+    pub(super) repeated_messages: RefCell<RepeatedMessages>,
     pending: RefCell<PendingRequests<Waiter>>,
     /// Lets equal requests share one signature.
     shared_requests: RefCell<SharedRequests>,
@@ -109,11 +109,11 @@ pub(super) struct LinkInstance {
     /// The running fleet scans.
     pub(super) scans: RefCell<Scans>,
     /// When the last message of any kind arrived.
-    heard_at: Cell<Instant>,
+    last_arrival_at: Cell<Instant>,
     /// True once a message to ourselves has come back. Some clients have no permission to send one.
     can_echo: Cell<bool>,
     echoed: Notify,
-    /// Number of requests that wait in `connection`. At most `max_pending`.
+    /// Number of requests that wait in `wait_for_connection`. At most `max_pending`.
     waiting_for_connection: Cell<usize>,
 }
 
@@ -132,12 +132,12 @@ impl LinkInstance {
             reply_digests: RefCell::default(),
             connection_changed: Notify::new(),
             deadlines_changed: Notify::new(),
-            repeated: RefCell::default(),
+            repeated_messages: RefCell::default(),
             pending: RefCell::new(pending),
             shared_requests: RefCell::default(),
             discoveries: RefCell::new(HashMap::new()),
             scans: RefCell::default(),
-            heard_at: Cell::new(Instant::now()),
+            last_arrival_at: Cell::new(Instant::now()),
             can_echo: Cell::new(false),
             echoed: Notify::new(),
             waiting_for_connection: Cell::new(0),
@@ -145,7 +145,7 @@ impl LinkInstance {
     }
 
     /// Changes the counters, without waking those who wait for the state.
-    pub(super) fn count(&self, change: impl FnOnce(&mut LinkSnapshot)) {
+    pub(super) fn update_counters(&self, change: impl FnOnce(&mut LinkSnapshot)) {
         self.shared.status.send_if_modified(|status| {
             change(&mut status.snapshot);
             false
@@ -159,13 +159,13 @@ impl LinkInstance {
         }
     }
 
-    fn count_pending(&self) {
+    fn update_pending_count(&self) {
         let waiting = self.pending.borrow().waiting() as u64;
-        self.count(|counters| counters.pending = waiting);
+        self.update_counters(|counters| counters.pending = waiting);
     }
 
     /// Returns the connection, waiting up to `timeout` for one.
-    pub(super) async fn connection(&self, timeout: Duration) -> Result<Connected, LinkError> {
+    pub(super) async fn wait_for_connection(&self, timeout: Duration) -> Result<Connected, LinkError> {
         let until = Instant::now() + timeout;
         loop {
             let changed = self.connection_changed.notified();
@@ -204,7 +204,7 @@ impl LinkInstance {
         clock_offset: i64,
     ) -> Result<oneshot::Receiver<Result<AgentReply, LinkError>>, LinkError> {
         let deadline = self.settings.deadline(call.agent);
-        let connected = self.connection(self.settings.reconnect_grace.min(deadline)).await?;
+        let connected = self.wait_for_connection(self.settings.reconnect_grace.min(deadline)).await?;
 
         let payload = if call.agent == discovery::AGENT {
             discovery::PING.to_vec().into()
@@ -213,17 +213,16 @@ impl LinkInstance {
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
         let mut filter = Filter::for_agent(call.agent);
-        // A `mark` is a piece of one machine's host key attestation, which is among its facts. If several machines have
-        // this name, the filter makes the others ignore the request.
+        // If several machines have this name, the filter makes the others ignore the request.
         if let Some(mark) = &call.conflict.addressee().mark {
             filter.fact.push(mark.filter());
         }
-        let (id, bytes) = self.request(&connected, Some(&call), filter, payload, clock_offset).await?;
+        let (id, bytes) = self.signed_request(&connected, Some(&call), filter, payload, clock_offset).await?;
 
         let (waiter, answer) = oneshot::channel();
         let target = subject::node(&self.settings.collective, &call.identity);
         let AgentCall { identity, agent, action, conflict, .. } = call;
-        self.register(&id, Expected { identity, agent, action, conflict, waiter }, deadline)?;
+        self.add_pending(&id, ExpectedReply { identity, agent, action, conflict, waiter }, deadline)?;
 
         let sent = tokio::time::timeout(deadline, connected.session.publish(target, bytes.into())).await;
         let error = match sent {
@@ -233,12 +232,17 @@ impl LinkInstance {
         };
 
         self.pending.borrow_mut().withdraw(&id);
-        self.count_pending();
+        self.update_pending_count();
         Err(error)
     }
 
     /// Enters a request into the table of open requests.
-    fn register(&self, id: &str, expected: Expected<Waiter>, timeout: Duration) -> Result<(), LinkError> {
+    fn add_pending(
+        &self,
+        id: &str,
+        expected: ExpectedReply<Waiter>,
+        timeout: Duration,
+    ) -> Result<(), LinkError> {
         let now = Instant::now();
         let is_earliest = {
             let mut pending = self.pending.borrow_mut();
@@ -248,27 +252,27 @@ impl LinkInstance {
             pending.next_due() != due
         };
 
-        // Most calls finish long before their deadline, so the task in `expire` is woken only if this
+        // Most calls finish long before their deadline, so the task in `expire_requests` is woken only if this
         // deadline is now the earliest.
         if is_earliest {
             self.deadlines_changed.notify_one();
         }
 
-        self.count_pending();
-        self.count(|counters| counters.requests += 1);
+        self.update_pending_count();
+        self.update_counters(|counters| counters.requests += 1);
         Ok(())
     }
 
     /// Publishes the message unchanged.
     pub(super) async fn publish(self: Rc<Self>, subject: String, payload: Bytes) -> Result<(), LinkError> {
-        let connected = self.connection(self.settings.reconnect_grace).await?;
+        let connected = self.wait_for_connection(self.settings.reconnect_grace).await?;
         check_size(&payload, connected.session.as_ref())?;
         Ok(connected.session.publish(subject, payload).await?)
     }
 
     /// Encodes and signs the request of a call, or else of a discovery, for the servers that match `filter`.
     /// Returns the last token of its reply subject, and the bytes to publish.
-    pub(super) async fn request(
+    pub(super) async fn signed_request(
         &self,
         connected: &Connected,
         call: Option<&AgentCall>,
@@ -283,7 +287,6 @@ impl LinkInstance {
         let is_ping = agent == discovery::AGENT;
         let time = (self.parts.clock)().plus_seconds(clock_offset);
         let request = envelope::Request {
-            // `generation` is the version of Choria's protocol.
             id: match generation {
                 Generation::V1 => envelope::v1_id(rand::random()),
                 Generation::V2 => Ksuid::new(time.seconds(), rand::random()).to_string(),
@@ -302,7 +305,7 @@ impl LinkInstance {
         let encoded = self.shared_requests.borrow_mut().encode(*generation, request, call);
         let EncodedRequest { body, reply_token, proof } = encoded.map_err(|error| failed(&error))?;
 
-        // `proof` is a cell for the signature, which equal requests may share. Then only the first of them is signed.
+        // Equal requests may share a signature. Then only the first of them is signed.
         let signing = proof.get_or_try_init(|| self.parts.credentials.sign_request(body.clone()));
         let proof = match tokio::time::timeout(SIGN_TIMEOUT, signing).await {
             Ok(signed) => signed.map_err(|error| failed(&error))?,
@@ -346,10 +349,10 @@ impl LinkInstance {
         let outcome = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
         match outcome {
             ReplyOutcome::Answered { waiter, answer } => {
-                self.count(|counters| counters.replies += 1);
+                self.update_counters(|counters| counters.replies += 1);
                 // The caller may have stopped waiting.
                 let _ = waiter.send(Ok(answer));
-                self.count_pending();
+                self.update_pending_count();
             }
             ReplyOutcome::Rejected { identity, reason } => {
                 self.in_attempt_span(id, || self.report_rejected(identity.as_str(), reason));
@@ -357,15 +360,17 @@ impl LinkInstance {
                 self.deadlines_changed.notify_one();
             }
             ReplyOutcome::Conflict { identity, agent, action } => {
-                self.count(|counters| counters.conflicts += 1);
+                self.update_counters(|counters| counters.conflicts += 1);
                 let host = identity.as_str().to_owned();
                 self.in_attempt_span(id, || {
                     self.parts.report(LinkEvent::ReplyConflict { host, agent, action });
                 });
             }
             // Too many replies to this request have arrived, so further ones are only counted.
-            ReplyOutcome::Excess => self.count(|counters| counters.rejected += 1),
-            ReplyOutcome::Repeated | ReplyOutcome::Late => self.count(|counters| counters.late += 1),
+            ReplyOutcome::Excess => self.update_counters(|counters| counters.rejected += 1),
+            ReplyOutcome::Repeated | ReplyOutcome::Late => {
+                self.update_counters(|counters| counters.late += 1)
+            }
         }
     }
 
@@ -377,17 +382,17 @@ impl LinkInstance {
     }
 
     pub(super) fn report_rejected(&self, host: &str, reason: String) {
-        self.count(|counters| counters.rejected += 1);
+        self.update_counters(|counters| counters.rejected += 1);
         self.parts.report(LinkEvent::ReplyRejected { host: printable(host), reason });
     }
 
     /// Fails requests when their deadline expires. Runs as long as this instance.
-    pub(super) async fn expire(self: Rc<Self>) {
+    pub(super) async fn expire_requests(self: Rc<Self>) {
         loop {
             let now = Instant::now();
             let ended = self.pending.borrow_mut().expire(now.into_std());
             self.fail_expired(ended).await;
-            self.count_pending();
+            self.update_pending_count();
 
             let next_sweep = now + SWEEP_INTERVAL;
             let next_deadline = self.pending.borrow().next_due().map(Instant::from_std);
@@ -403,7 +408,7 @@ impl LinkInstance {
     /// messages either.
     async fn fail_expired(&self, calls: Vec<(Waiter, LinkError)>) {
         let has_timeout = calls.iter().any(|(_, error)| matches!(error, LinkError::TimedOut { .. }));
-        let is_connection_lost = if has_timeout { !self.broker_delivers().await } else { false };
+        let is_connection_lost = if has_timeout { !self.test_broker_delivery().await } else { false };
 
         for (waiter, error) in calls {
             let error = match error {
@@ -416,21 +421,21 @@ impl LinkInstance {
 
     /// Records that a message arrived, which proves that the connection works.
     pub(super) fn note_arrival(&self) {
-        self.heard_at.set(Instant::now());
+        self.last_arrival_at.set(Instant::now());
     }
 
     /// Sends a message to ourselves.
     pub(super) async fn send_echo(&self, connected: &Connected) {
         let prefix = &connected.reply_prefix;
-        // If this fails, the message does not come back, and `broker_delivers` times out.
+        // If this fails, the message does not come back, and `test_broker_delivery` times out.
         let _ = connected.session.publish(format!("{prefix}.{ECHO}"), Bytes::new()).await;
     }
 
     /// Checks that the broker still delivers messages. A dead connection can go unnoticed for three ping intervals;
     /// requests that time out meanwhile must not count as failures of the servers.
-    async fn broker_delivers(&self) -> bool {
+    async fn test_broker_delivery(&self) -> bool {
         // Without permission to send an echo, nothing can be tested, and the broker is assumed to work.
-        let has_just_delivered = self.heard_at.get().elapsed() < ECHO_WITHIN;
+        let has_just_delivered = self.last_arrival_at.get().elapsed() < ECHO_WITHIN;
         if has_just_delivered || !self.can_echo.get() {
             return true;
         }

@@ -35,14 +35,14 @@ struct ConflictState {
     /// Set when two different replies to one request have arrived.
     is_raised: AtomicBool,
     /// Actions with late replies, in order of arrival.
-    late: Mutex<Vec<&'static str>>,
+    late_actions: Mutex<Vec<&'static str>>,
     /// The tracing span of the attempt.
     attempt: Option<Span>,
     /// Which of several machines with the same name the requests are for: only one with a certain mark in its facts,
     /// or with a recent enough token. The default is any machine.
     addressee: Addressee,
     /// The payloads that differ from the accepted one, if the caller expects several machines to answer.
-    others: Option<Mutex<Vec<Vec<u8>>>>,
+    collected_replies: Option<Mutex<Vec<Vec<u8>>>>,
 }
 
 /// Maximum number of late replies to record per attempt. An attempt makes only a few more requests than that.
@@ -58,7 +58,7 @@ impl ConflictFlag {
     }
 
     /// Creates a flag for the attempt with this tracing span.
-    pub(crate) fn of_attempt(attempt: Span) -> Self {
+    pub(crate) fn for_attempt(attempt: Span) -> Self {
         Self(Arc::new(ConflictState { attempt: Some(attempt), ..ConflictState::default() }))
     }
 
@@ -73,19 +73,22 @@ impl ConflictFlag {
 
     /// Creates a flag that keeps further replies instead of being raised, to ask all machines with one name.
     pub(crate) fn collecting() -> Self {
-        Self(Arc::new(ConflictState { others: Some(Mutex::default()), ..ConflictState::default() }))
+        Self(Arc::new(ConflictState {
+            collected_replies: Some(Mutex::default()),
+            ..ConflictState::default()
+        }))
     }
 
     /// Keeps a reply that differs from the accepted one. Returns false if the flag doesn't collect replies.
     pub(super) fn collect(&self, payload: Vec<u8>) -> bool {
-        let Some(others) = &self.0.others else { return false };
-        others.lock().push(payload);
+        let Some(collected_replies) = &self.0.collected_replies else { return false };
+        collected_replies.lock().push(payload);
         true
     }
 
     pub(crate) fn take_collected(&self) -> Vec<Vec<u8>> {
-        let Some(others) = &self.0.others else { return Vec::new() };
-        std::mem::take(&mut others.lock())
+        let Some(collected_replies) = &self.0.collected_replies else { return Vec::new() };
+        std::mem::take(&mut collected_replies.lock())
     }
 
     pub(super) fn span(&self) -> Option<Span> {
@@ -104,7 +107,7 @@ impl ConflictFlag {
     /// Records a reply to `action` that arrived after the request timed out. The host has executed the action after
     /// all, and may thereby have replaced a key that the attempt got from a retry.
     pub fn note_late(&self, action: &'static str) {
-        let mut late = self.0.late.lock();
+        let mut late = self.0.late_actions.lock();
         if late.len() < MAX_LATE {
             late.push(action);
         }
@@ -112,7 +115,7 @@ impl ConflictFlag {
 
     /// Number of late replies to `action` so far.
     pub fn late(&self, action: &str) -> usize {
-        let late = self.0.late.lock();
+        let late = self.0.late_actions.lock();
         late.iter().filter(|known| **known == action).count()
     }
 

@@ -92,7 +92,7 @@ use crate::model::LinkEvent;
 use crate::model::skew_table::ClockSkews;
 
 /// Added to the operation's own deadline when waiting for the actor.
-const MARGIN: Duration = Duration::from_secs(15);
+const ASK_MARGIN: Duration = Duration::from_secs(15);
 
 /// How many refused subjects a slow receiver may fall behind before it misses one.
 const REFUSALS_CAPACITY: usize = 64;
@@ -180,7 +180,7 @@ impl LinkShared {
     }
 
     /// Waits until a newer instance of the actor has started.
-    async fn replaced(&self, number: u64) {
+    async fn wait_until_replaced(&self, number: u64) {
         let mut instance = self.instance.subscribe();
         // The sender lives as long as `self`, so waiting cannot fail.
         let _ = instance.wait_for(|current| *current != number).await;
@@ -206,8 +206,7 @@ impl fmt::Debug for LinkHandle {
 impl LinkHandle {
     /// Creates the handle of a link that isn't running yet. Its owner has to supervise [`LinkHandle::child`].
     pub fn new(settings: LinkSettings, parts: LinkParts) -> Self {
-        // `position` names this link among the supervised actors. The number limits the callers that wait for the
-        // actor, and further ones get `QueueFull`.
+        // The number limits the callers that wait for the actor, and further ones get `QueueFull`.
         let slot = Slot::new(settings.position, settings.max_pending.saturating_add(1024));
         let status = LinkStatus { snapshot: LinkSnapshot::default(), changed_at: Instant::now() };
         let shared = LinkShared {
@@ -269,7 +268,7 @@ impl LinkHandle {
         timeout: Duration,
         request: impl FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send + 'static,
     ) -> Result<T, LinkError> {
-        let timeout = timeout + self.settings.reconnect_grace + MARGIN;
+        let timeout = timeout + self.settings.reconnect_grace + ASK_MARGIN;
 
         match self.slot.ask(LinkRequest(Box::new(request)), timeout).await {
             Ok(result) => result,
@@ -385,8 +384,7 @@ impl Actor for BrokerLink {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
-        // `expire` fails the requests whose deadline has passed.
-        ctx.spawn(Rc::clone(&self.instance).expire().into_actor(self));
+        ctx.spawn(Rc::clone(&self.instance).expire_requests().into_actor(self));
 
         // `stay_connected` only ends when a newer instance of the actor has taken over.
         let connecting = Rc::clone(&self.instance).stay_connected().into_actor(self);
@@ -396,7 +394,6 @@ impl Actor for BrokerLink {
 
 impl Drop for BrokerLink {
     fn drop(&mut self) {
-        // Fails all open requests and closes the connection.
         self.instance.end();
     }
 }

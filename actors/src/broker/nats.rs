@@ -46,8 +46,7 @@ const SUBSCRIPTION_CAPACITY: usize = 65_536;
 /// Maximum number of commands queued for the connection's writer. Further publishes wait.
 const WRITER_CAPACITY: usize = 4_096;
 
-/// Maximum number of unread notices per connection.
-const NOTICES: usize = 64;
+const MAX_UNREAD_NOTICES: usize = 64;
 
 /// Timeout of [`Session::is_open_to_all`].
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,8 +73,7 @@ impl Broker for NatsBroker {
     }
 }
 
-/// Connects to one broker. `attempt` has the address and options of this connection attempt, and is unrelated to
-/// provisioning attempts.
+/// Connects to one broker.
 async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let parse =
         |text: &str| text.parse::<ServerAddr>().map_err(|error| ConnectFault::Network(error.to_string()));
@@ -87,8 +85,8 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let nowhere = parse(NOWHERE)?;
     let pool = vec![target.clone(), nowhere.clone()];
 
-    let (notice_sender, notices) = mpsc::channel(NOTICES);
-    let (refusal_sender, refusals) = mpsc::channel(NOTICES);
+    let (notice_sender, notices) = mpsc::channel(MAX_UNREAD_NOTICES);
+    let (refusal_sender, refusals) = mpsc::channel(MAX_UNREAD_NOTICES);
     let dropped = Arc::new(AtomicU64::new(0));
     let drop_counter = Arc::clone(&dropped);
 
@@ -364,14 +362,14 @@ impl Session for NatsSession {
     }
 
     fn subscribe(&self, subject: String) -> SessionFuture<'_, BoxStream<'static, RawMessage>> {
-        let convert = |message: async_nats::Message| RawMessage {
+        let to_raw_message = |message: async_nats::Message| RawMessage {
             subject: message.subject.into_string(),
             payload: message.payload,
             reply: message.reply.map(async_nats::Subject::into_string),
         };
 
         let subscribed = self.client.subscribe(subject).map_err(publish_fault);
-        subscribed.map_ok(move |messages| messages.map(convert).boxed()).boxed()
+        subscribed.map_ok(move |messages| messages.map(to_raw_message).boxed()).boxed()
     }
 
     fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()> {

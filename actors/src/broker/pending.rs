@@ -24,7 +24,7 @@ use super::signed::request_id;
 use crate::broker::transport::printable;
 
 /// Maximum number of replies per request that are decoded. A host sends one; many more are an attack.
-pub(crate) const MAX_EXAMINED: u8 = 16;
+pub(crate) const MAX_DECODED_REPLIES: u8 = 16;
 
 /// Number of ended requests to check for removal whenever a request is answered.
 const SWEEP_ON_ANSWER: usize = 4;
@@ -33,7 +33,7 @@ const SWEEP_ON_EXPIRY: usize = 256;
 
 /// An open request and the caller that waits for it.
 #[derive(Debug)]
-pub(super) struct Expected<T> {
+pub(super) struct ExpectedReply<T> {
     pub identity: Identity,
     pub agent: &'static str,
     pub action: &'static str,
@@ -73,16 +73,14 @@ struct CallDeadline {
 }
 
 struct WaitingCall<T> {
-    expected: Expected<T>,
+    expected: ExpectedReply<T>,
     /// The key of this call in `deadlines`.
     deadline: CallDeadline,
     sent: Instant,
-    /// Number of replies that were decoded.
-    examined: u8,
-    /// What was wrong with the last invalid reply.
-    invalid: Option<String>,
+    decoded_replies: u8,
+    last_invalid_reason: Option<String>,
     /// The connection over which the request was sent is lost.
-    cut_off: bool,
+    is_connection_lost: bool,
 }
 
 /// A request that was answered or timed out, kept to recognize further replies.
@@ -95,7 +93,7 @@ struct EndedCall {
     digest: Option<Vec<u8>>,
     /// When the request is removed from the table.
     until: Instant,
-    examined: u8,
+    decoded_replies: u8,
 }
 
 /// The table. `T` identifies a waiting caller. The `id` of a call is the last token of its reply subject.
@@ -109,7 +107,7 @@ pub(super) struct PendingRequests<T> {
     deadlines: BTreeMap<CallDeadline, String>,
     ended: HashMap<String, EndedCall>,
     /// The ids of ended requests, least recently checked first.
-    to_check: VecDeque<String>,
+    sweep_queue: VecDeque<String>,
     serial: u64,
 }
 
@@ -130,7 +128,7 @@ impl<T> PendingRequests<T> {
             waiting: HashMap::new(),
             deadlines: BTreeMap::new(),
             ended: HashMap::new(),
-            to_check: VecDeque::new(),
+            sweep_queue: VecDeque::new(),
             serial: 0,
         }
     }
@@ -143,17 +141,17 @@ impl<T> PendingRequests<T> {
     /// Number of ended requests in the table.
     #[cfg(test)]
     pub(super) fn remembered(&self) -> usize {
-        self.to_check.len()
+        self.sweep_queue.len()
     }
 
     /// Adds a request that is about to be sent. Returns it as an error if the table is full or has this id.
     pub(super) fn register(
         &mut self,
         id: &str,
-        expected: Expected<T>,
+        expected: ExpectedReply<T>,
         now: Instant,
         timeout: Duration,
-    ) -> Result<(), Expected<T>> {
+    ) -> Result<(), ExpectedReply<T>> {
         let is_known = self.waiting.contains_key(id) || self.ended.contains_key(id);
         if is_known || self.waiting.len() >= self.capacity {
             return Err(expected);
@@ -163,8 +161,14 @@ impl<T> PendingRequests<T> {
         let deadline = CallDeadline { at: now + timeout, serial: self.serial };
         self.deadlines.insert(deadline, id.to_owned());
 
-        let waiting =
-            WaitingCall { expected, deadline, sent: now, examined: 0, invalid: None, cut_off: false };
+        let waiting = WaitingCall {
+            expected,
+            deadline,
+            sent: now,
+            decoded_replies: 0,
+            last_invalid_reason: None,
+            is_connection_lost: false,
+        };
         self.waiting.insert(id.to_owned(), waiting);
         Ok(())
     }
@@ -188,7 +192,7 @@ impl<T> PendingRequests<T> {
     pub(super) fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
         if let Some(ended) = self.ended.get_mut(id) {
             let outcome = ended.handle(id, self.generation, bytes, now);
-            // The late reply is noted, or no longer matters. `forget` drops the id from `to_check` later.
+            // The late reply is noted, or no longer matters. `sweep_ended` drops the id from `sweep_queue` later.
             if matches!(outcome, ReplyOutcome::Late) {
                 self.ended.remove(id);
             }
@@ -196,39 +200,39 @@ impl<T> PendingRequests<T> {
         }
 
         let Some(waiting) = self.waiting.get_mut(id) else { return ReplyOutcome::Late };
-        if waiting.examined >= MAX_EXAMINED {
+        if waiting.decoded_replies >= MAX_DECODED_REPLIES {
             return ReplyOutcome::Excess;
         }
-        waiting.examined += 1;
+        waiting.decoded_replies += 1;
 
-        let Expected { identity, agent, conflict, .. } = &waiting.expected;
+        let ExpectedReply { identity, agent, conflict, .. } = &waiting.expected;
         let reason = match check_reply(bytes, self.generation, id, identity, agent) {
             // If the reply is signed with a token from before the addressed machine's, the sender is a replaced machine
             // that still runs under this name. The call keeps waiting for the right one.
             Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyOutcome::Repeated,
-            Ok(open) => return self.answer(id, open, now),
+            Ok(open) => return self.complete_call(id, open, now),
             Err(reason) => reason,
         };
 
         // The first invalid reply shortens the deadline, but leaves the real host time to reply.
         let sooner = now + self.invalid_grace;
-        if waiting.invalid.is_none() && sooner < waiting.deadline.at {
+        if waiting.last_invalid_reason.is_none() && sooner < waiting.deadline.at {
             self.deadlines.remove(&waiting.deadline);
             waiting.deadline.at = sooner;
             self.deadlines.insert(waiting.deadline, id.to_owned());
         }
-        waiting.invalid = Some(reason.clone());
+        waiting.last_invalid_reason = Some(reason.clone());
 
         ReplyOutcome::Rejected { identity: identity.clone(), reason }
     }
 
     /// Ends a call with its valid reply.
-    fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyOutcome<T> {
+    fn complete_call(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyOutcome<T> {
         let Some(waiting) = self.waiting.remove(id) else { return ReplyOutcome::Late };
         self.deadlines.remove(&waiting.deadline);
 
-        self.forget(SWEEP_ON_ANSWER, now);
-        self.remember(id, &waiting, Some(digest(&open.reply.payload)), now);
+        self.sweep_ended(SWEEP_ON_ANSWER, now);
+        self.remember_ended(id, &waiting, Some(digest(&open.reply.payload)), now);
 
         let answer = AgentReply {
             payload: open.reply.payload,
@@ -240,8 +244,8 @@ impl<T> PendingRequests<T> {
     }
 
     /// Keeps an ended request, if there is room, so that further replies to it are recognized.
-    fn remember(&mut self, id: &str, waiting: &WaitingCall<T>, digest: Option<Vec<u8>>, now: Instant) {
-        if self.to_check.len() >= self.capacity {
+    fn remember_ended(&mut self, id: &str, waiting: &WaitingCall<T>, digest: Option<Vec<u8>>, now: Instant) {
+        if self.sweep_queue.len() >= self.capacity {
             return;
         }
 
@@ -252,10 +256,10 @@ impl<T> PendingRequests<T> {
             conflict: waiting.expected.conflict.downgrade(),
             digest,
             until: now + self.retention,
-            examined: waiting.examined,
+            decoded_replies: waiting.decoded_replies,
         };
         self.ended.insert(id.to_owned(), ended);
-        self.to_check.push_back(id.to_owned());
+        self.sweep_queue.push_back(id.to_owned());
     }
 
     /// Removes and returns the calls whose deadline has expired, with their errors. Also removes some ended
@@ -269,17 +273,17 @@ impl<T> PendingRequests<T> {
 
             let id = first.remove();
             let Some(waiting) = self.waiting.remove(&id) else { continue };
-            self.remember(&id, &waiting, None, now);
+            self.remember_ended(&id, &waiting, None, now);
 
-            let error = match waiting.invalid {
+            let error = match waiting.last_invalid_reason {
                 Some(reason) => LinkError::Malformed { reason },
-                None if waiting.cut_off => LinkError::ConnectionLost,
+                None if waiting.is_connection_lost => LinkError::ConnectionLost,
                 None => LinkError::TimedOut { after: now.saturating_duration_since(waiting.sent) },
             };
             ended.push((waiting.expected.waiter, error));
         }
 
-        self.forget(SWEEP_ON_EXPIRY, now);
+        self.sweep_ended(SWEEP_ON_EXPIRY, now);
         ended
     }
 
@@ -288,7 +292,7 @@ impl<T> PendingRequests<T> {
     pub(crate) fn shorten_deadlines(&mut self, grace: Duration, now: Instant) {
         self.deadlines.clear();
         for (id, waiting) in &mut self.waiting {
-            waiting.cut_off = true;
+            waiting.is_connection_lost = true;
             waiting.deadline.at = waiting.deadline.at.min(now + grace);
             self.deadlines.insert(waiting.deadline, id.clone());
         }
@@ -297,7 +301,7 @@ impl<T> PendingRequests<T> {
     /// Empties the table and returns all waiting callers.
     pub(super) fn clear(&mut self) -> Vec<T> {
         self.deadlines.clear();
-        self.to_check.clear();
+        self.sweep_queue.clear();
         self.ended.clear();
         self.waiting.drain().map(|(_, waiting)| waiting.expected.waiter).collect()
     }
@@ -309,12 +313,12 @@ impl<T> PendingRequests<T> {
 
     /// Checks the `count` ended requests that were checked least recently, and removes those that are no
     /// longer needed.
-    fn forget(&mut self, count: usize, now: Instant) {
-        for _ in 0..count.min(self.to_check.len()) {
-            let Some(id) = self.to_check.pop_front() else { return };
-            let is_needed = self.ended.get(&id).is_some_and(|ended| ended.flag(now).is_some());
+    fn sweep_ended(&mut self, count: usize, now: Instant) {
+        for _ in 0..count.min(self.sweep_queue.len()) {
+            let Some(id) = self.sweep_queue.pop_front() else { return };
+            let is_needed = self.ended.get(&id).is_some_and(|ended| ended.live_flag(now).is_some());
             if is_needed {
-                self.to_check.push_back(id);
+                self.sweep_queue.push_back(id);
             } else {
                 self.ended.remove(&id);
             }
@@ -324,19 +328,19 @@ impl<T> PendingRequests<T> {
 
 impl EndedCall {
     /// The flag of the provisioning attempt that sent the request; `None` if further replies no longer matter.
-    fn flag(&self, now: Instant) -> Option<ConflictFlag> {
+    fn live_flag(&self, now: Instant) -> Option<ConflictFlag> {
         if now < self.until { self.conflict.upgrade() } else { None }
     }
 
     /// Handles a further reply.
     fn handle<T>(&mut self, id: &str, generation: Generation, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
-        let Some(flag) = self.flag(now) else {
+        let Some(flag) = self.live_flag(now) else {
             return ReplyOutcome::Late;
         };
-        if self.examined >= MAX_EXAMINED {
+        if self.decoded_replies >= MAX_DECODED_REPLIES {
             return ReplyOutcome::Excess;
         }
-        self.examined += 1;
+        self.decoded_replies += 1;
 
         let payload = match check_reply(bytes, generation, id, &self.identity, self.agent) {
             Ok(open) => open.reply.payload,
@@ -353,7 +357,7 @@ impl EndedCall {
         }
 
         // A caller that expects several machines to answer has a flag that collects their replies. For other callers,
-        // `collect` returns false, and the second reply is a conflict.
+        // the second reply is a conflict.
         let is_collected = flag.collect(payload);
         if is_collected {
             return ReplyOutcome::Repeated;

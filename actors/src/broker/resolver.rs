@@ -25,7 +25,7 @@ use super::servers::{SrvError, SrvResolver, SrvTarget};
 #[derive(Debug, Clone, Default)]
 pub struct SystemResolver {
     /// Used instead of the file.
-    fixed: Option<ResolvConf>,
+    fixed_conf: Option<ResolvConf>,
     /// Finds this machine's domain, in which the link looks for SRV records if no domain is configured.
     find_domain: Option<fn() -> Option<String>>,
 }
@@ -33,7 +33,7 @@ pub struct SystemResolver {
 impl SystemResolver {
     /// `find_domain` returns the domain of this machine, and may block.
     pub const fn with_domain(find_domain: fn() -> Option<String>) -> Self {
-        Self { fixed: None, find_domain: Some(find_domain) }
+        Self { fixed_conf: None, find_domain: Some(find_domain) }
     }
 
     /// Uses only this name server.
@@ -41,14 +41,14 @@ impl SystemResolver {
     pub fn asking(server: SocketAddr) -> Self {
         let mut conf = ResolvConf::parse("options timeout:2", "");
         conf.servers = vec![server];
-        Self { fixed: Some(conf), find_domain: None }
+        Self { fixed_conf: Some(conf), find_domain: None }
     }
 
     /// The first name of an address.
     pub async fn name_of(&self, address: IpAddr) -> Option<String> {
         let records = self.records(&Name::from(address).to_ascii(), RecordType::PTR).await.ok()?;
         records.iter().find_map(|record| match record {
-            RData::PTR(name) => Some(host(&name.0)),
+            RData::PTR(name) => Some(host_name(&name.0)),
             _ => None,
         })
     }
@@ -56,12 +56,12 @@ impl SystemResolver {
     /// The records of the first name of the search list that has some. Fails if there are none and a query got no
     /// response.
     async fn records(&self, name: &str, kind: RecordType) -> Result<Vec<RData>, String> {
-        let conf = self.fixed.clone().unwrap_or_else(ResolvConf::of_system);
+        let conf = self.fixed_conf.clone().unwrap_or_else(ResolvConf::of_system);
 
         let mut result = Ok(Vec::new());
         for candidate in conf.names(name) {
             let Ok(name) = Name::from_ascii(&candidate) else { continue };
-            match ask_all(&conf, &name, kind).await {
+            match ask_name_servers(&conf, &name, kind).await {
                 Ok(records) if records.is_empty() => {}
                 Ok(records) => return Ok(records),
                 Err(reason) => result = Err(reason),
@@ -72,7 +72,7 @@ impl SystemResolver {
 }
 
 /// Asks one name server after the other, and returns the first answer or the last error.
-async fn ask_all(conf: &ResolvConf, name: &Name, kind: RecordType) -> Result<Vec<RData>, String> {
+async fn ask_name_servers(conf: &ResolvConf, name: &Name, kind: RecordType) -> Result<Vec<RData>, String> {
     let mut reason = String::new();
     for _ in 0..conf.attempts {
         for server in &conf.servers {
@@ -132,7 +132,7 @@ impl SrvResolver for SystemResolver {
         let resolver = self.clone();
         async move {
             match resolver.records(&name, RecordType::SRV).await {
-                Ok(records) => Ok(records.iter().filter_map(target).collect()),
+                Ok(records) => Ok(records.iter().filter_map(srv_target).collect()),
                 Err(reason) => Err(SrvError { name, reason }),
             }
         }
@@ -149,15 +149,15 @@ impl SrvResolver for SystemResolver {
     }
 }
 
-fn host(name: &Name) -> String {
+fn host_name(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_owned()
 }
 
-fn target(data: &RData) -> Option<SrvTarget> {
+fn srv_target(data: &RData) -> Option<SrvTarget> {
     let RData::SRV(srv) = data else { return None };
 
     // The target `.` means that the service is not available (RFC 2782).
-    let host = host(&srv.target);
+    let host = host_name(&srv.target);
     if host.is_empty() {
         return None;
     }

@@ -56,7 +56,7 @@ type ScanSink = Box<dyn FnMut(Identity, Option<String>) + Send>;
 
 /// The result of a scan, besides what its sink has received.
 #[derive(Debug)]
-pub(crate) struct Scanned {
+pub(crate) struct ScanResult {
     /// The names that replied more than once.
     pub duplicate_names: BTreeSet<Identity>,
     pub loss: Option<ScanLoss>,
@@ -121,7 +121,7 @@ impl RunningScan {
 
     /// Counts a reply. `sender` is the server's name and token, or `None` for an invalid reply. An invalid reply
     /// extends the scan too, because valid ones may be queued behind it.
-    fn add(&mut self, sender: Option<(Identity, Option<String>)>) {
+    fn add_reply(&mut self, sender: Option<(Identity, Option<String>)>) {
         self.longest_pause = self.longest_pause.max(std::mem::take(&mut self.quiet));
         self.has_new_reply = true;
         self.replies += 1;
@@ -159,7 +159,7 @@ impl LinkHandle {
     pub(crate) async fn scan(
         &self,
         sink: impl FnMut(Identity, Option<String>) + Send + 'static,
-    ) -> Result<Scanned, LinkError> {
+    ) -> Result<ScanResult, LinkError> {
         let timeout = MAX_DURATION + self.settings.discovery_timeout.max(MAX_QUIET);
         self.ask(timeout, move |link| Box::pin(link.scan(Box::new(sink)))).await
     }
@@ -176,11 +176,11 @@ impl LinkHandle {
 }
 
 impl LinkInstance {
-    async fn scan(self: Rc<Self>, sink: ScanSink) -> Result<Scanned, LinkError> {
-        let connected = self.connection(self.settings.reconnect_grace).await?;
+    async fn scan(self: Rc<Self>, sink: ScanSink) -> Result<ScanResult, LinkError> {
+        let connected = self.wait_for_connection(self.settings.reconnect_grace).await?;
         let filter = Filter::for_agent("choria_provision");
-        // Encodes and signs the ping. `None`: it is not an RPC call to one server. `0`: our clock is not offset.
-        let (id, bytes) = self.request(&connected, None, filter, discovery::PING.to_vec().into(), 0).await?;
+        let (id, bytes) =
+            self.signed_request(&connected, None, filter, discovery::PING.to_vec().into(), 0).await?;
 
         // The NATS client drops messages that we read too slowly. Any that it drops during the scan may be replies.
         let dropped_before = connected.session.dropped_messages();
@@ -201,7 +201,7 @@ impl LinkInstance {
         let last_reply = ended.checked_sub(quiet).unwrap_or(ended);
         self.scans.borrow_mut().latest = Some(EndedScan { id, ended, last_reply, longest_pause });
         self.shared.scan_loss.lock().clone_from(&loss);
-        Ok(Scanned { duplicate_names, loss })
+        Ok(ScanResult { duplicate_names, loss })
     }
 
     /// Waits until the replies stop. Fails if this instance of the link ends first.
@@ -230,12 +230,12 @@ impl LinkInstance {
                 Ok((host, _)) => self.shared.note_answer(host),
                 Err(RejectedReply { host, reason }) => self.report_rejected(host, reason.clone()),
             }
-            scan.add(sender.ok());
+            scan.add_reply(sender.ok());
             return true;
         }
 
         let Some(scan) = scans.latest.as_mut().filter(|scan| scan.id == id) else { return false };
-        self.count(|counters| counters.late += 1);
+        self.update_counters(|counters| counters.late += 1);
 
         // A late reply makes the scan incomplete, and the next scan waits longer. But that wait only grows up to
         // `MAX_QUIET`, so a reply after a longer pause is ignored, and its server counts as not responding. Otherwise
@@ -272,11 +272,11 @@ mod tests {
     fn flood_of_replies_is_a_loss() {
         let mut scan = RunningScan::new(Box::new(|_, _| {}));
         for _ in 0..500_000 {
-            scan.add(None);
+            scan.add_reply(None);
         }
         assert_eq!(scan.loss, None);
 
-        scan.add(Some((Identity::parse("a.example.net").unwrap(), None)));
+        scan.add_reply(Some((Identity::parse("a.example.net").unwrap(), None)));
         assert_eq!((scan.loss, scan.found.len()), (Some(ScanLoss::TooManyReplies), 0));
     }
 }

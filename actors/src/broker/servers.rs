@@ -63,7 +63,7 @@ impl ServerAddress {
     /// Parses `[scheme://]host:port`. The scheme is `nats` (default), `choria`, `tls`, `ws` or `wss`, and an
     /// IPv6 address needs brackets. The default port is 4222, except for `ws` (80) and `wss` (443).
     pub fn parse(text: &str) -> Result<Self, ServerAddressError> {
-        let fault = |reason| ServerAddressError { text: quotable(text), reason };
+        let fault = |reason| ServerAddressError { text: redacted_for_error(text), reason };
 
         let trimmed = text.trim();
         let with_scheme =
@@ -126,7 +126,7 @@ impl ServerAddress {
 }
 
 /// What an error may show of an invalid address. Anything before the last `@` may be a password or token.
-fn quotable(text: &str) -> String {
+fn redacted_for_error(text: &str) -> String {
     let shown = match text.rsplit_once('@') {
         Some((_, host)) => format!("[redacted]@{host}"),
         None => text.to_owned(),
@@ -247,7 +247,7 @@ pub(crate) struct Candidates {
     /// In the order to try, without duplicates.
     pub addresses: Vec<ServerAddress>,
     /// Why the fallback is used: DNS has no records or did not respond.
-    pub trouble: Option<String>,
+    pub dns_problem: Option<String>,
 }
 
 /// Finds the brokers for one round. `random` determines their order; it must be uniform over all of `u32`.
@@ -256,50 +256,50 @@ pub(crate) async fn candidates(
     resolver: &dyn SrvResolver,
     random: &dyn Fn() -> u32,
 ) -> Candidates {
-    candidates_with(servers, resolver, &random).await
+    candidates_generic(servers, resolver, &random).await
 }
 
 /// Like [`candidates`], but generic, so that its future is `Send` if `random` is `Sync`. `broker_probe.rs` calls this
 /// form directly.
-pub(super) async fn candidates_with(
+pub(super) async fn candidates_generic(
     servers: &Servers,
     resolver: &dyn SrvResolver,
     random: &impl Fn() -> u32,
 ) -> Candidates {
     let (domain, services, fallback) = match servers {
-        Servers::List(list) => return Candidates { addresses: shuffled(list, random), trouble: None },
+        Servers::List(list) => return Candidates { addresses: shuffled(list, random), dns_problem: None },
         Servers::Srv { domain, services, fallback } => (domain, services, fallback),
     };
 
     let domain = if domain.is_empty() { resolver.own_domain().await } else { Some(domain.clone()) };
     let Some(domain) = domain else {
-        let trouble = Some(
+        let dns_problem = Some(
             "the domain of this machine is unknown, so the SRV records for brokers cannot be looked up"
                 .to_owned(),
         );
-        return Candidates { addresses: shuffled(fallback, random), trouble };
+        return Candidates { addresses: shuffled(fallback, random), dns_problem };
     };
 
-    let mut trouble = format!("domain {domain} has no SRV records for brokers");
+    let mut dns_problem = format!("domain {domain} has no SRV records for brokers");
     for service in services {
         match resolver.srv(format!("{service}.{domain}")).await {
             Ok(targets) if targets.is_empty() => {}
-            Ok(targets) => return Candidates { addresses: ordered(targets, random), trouble: None },
-            Err(error) => trouble = error.to_string(),
+            Ok(targets) => return Candidates { addresses: in_srv_order(targets, random), dns_problem: None },
+            Err(error) => dns_problem = error.to_string(),
         }
     }
 
-    Candidates { addresses: shuffled(fallback, random), trouble: Some(trouble) }
+    Candidates { addresses: shuffled(fallback, random), dns_problem: Some(dns_problem) }
 }
 
 fn shuffled(list: &[ServerAddress], random: &dyn Fn() -> u32) -> Vec<ServerAddress> {
-    let mut keyed: Vec<_> = list.iter().map(|address| (random(), address.clone())).collect();
-    keyed.sort_by_key(|(key, _)| *key);
-    without_repeats(keyed.into_iter().map(|(_, address)| address))
+    let mut with_random_keys: Vec<_> = list.iter().map(|address| (random(), address.clone())).collect();
+    with_random_keys.sort_by_key(|(key, _)| *key);
+    without_repeats(with_random_keys.into_iter().map(|(_, address)| address))
 }
 
 /// Sorts by priority, and randomly by weight within one priority, as in RFC 2782.
-fn ordered(mut targets: Vec<SrvTarget>, random: &dyn Fn() -> u32) -> Vec<ServerAddress> {
+fn in_srv_order(mut targets: Vec<SrvTarget>, random: &dyn Fn() -> u32) -> Vec<ServerAddress> {
     targets.sort_by_key(|target| target.priority);
 
     let mut addresses = Vec::with_capacity(targets.len());

@@ -86,12 +86,12 @@ pub(crate) fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'
     let messages = on_every_connection(clients, move |client| {
         let subjects = subjects.clone();
         async move {
-            let mut all = SelectAll::new();
+            let mut subscriptions = SelectAll::new();
             for subject in subjects {
-                all.push(client.subscribe(subject).await?);
+                subscriptions.push(client.subscribe(subject).await?);
             }
 
-            let messages = all.map(|message| Ok(ReceivedMessage::from_nats(message)));
+            let messages = subscriptions.map(|message| Ok(ReceivedMessage::from_nats(message)));
             Ok(messages.boxed())
         }
     });
@@ -126,11 +126,11 @@ pub(crate) fn watch_with_starts(
         }
     });
 
-    let seen = |entry: Result<Option<kv::Entry>, String>| match entry {
+    let to_kv_seen = |entry: Result<Option<kv::Entry>, String>| match entry {
         Ok(entry) => entry.map(Box::new).map(KvSeen::Entry),
         Err(why) => Some(KvSeen::Rebuilt { why }),
     };
-    entries.map(seen).boxed()
+    entries.map(to_kv_seen).boxed()
 }
 
 /// A stream whose errors say why it was interrupted.

@@ -221,14 +221,14 @@ fn repeated_messages_are_logged_once_a_minute_by_kind_with_a_count() {
     let start = Instant::now();
     let mut repeated = RepeatedMessages::default();
     let logged: Vec<_> = (0..130)
-        .filter_map(|second| repeated.line("refused", "refused", start + Duration::from_secs(second)))
+        .filter_map(|second| repeated.line_to_log("refused", "refused", start + Duration::from_secs(second)))
         .collect();
     let again = "refused (59 similar messages suppressed)";
     assert_eq!(logged, ["refused", again, again]);
-    assert!(repeated.line("unreachable", "unreachable", start).is_some(), "another kind");
-    assert!(repeated.line("unreachable", "unreachable", start).is_none());
+    assert!(repeated.line_to_log("unreachable", "unreachable", start).is_some(), "another kind");
+    assert!(repeated.line_to_log("unreachable", "unreachable", start).is_none());
     repeated.reset();
-    assert!(repeated.line("refused", "refused", start).is_some(), "it was solved in between");
+    assert!(repeated.line_to_log("refused", "refused", start).is_some(), "it was solved in between");
 }
 
 #[actix::test]

@@ -7,7 +7,7 @@ use quartermaster_proto::choria::envelope::{Reply, seal_reply};
 use quartermaster_proto::choria::{Generation, Identity};
 
 use super::support::HOST;
-use crate::broker::pending::{Expected, MAX_EXAMINED, PendingRequests, ReplyOutcome};
+use crate::broker::pending::{ExpectedReply, MAX_DECODED_REPLIES, PendingRequests, ReplyOutcome};
 use crate::broker::{ConflictFlag, LinkError};
 
 const ID: &str = "51255f1a19cb456fb666b4e55870a94b";
@@ -34,7 +34,7 @@ impl TableWithRequest {
     }
 
     fn register(&mut self, id: &str) -> bool {
-        let expected = Expected {
+        let expected = ExpectedReply {
             identity: Identity::parse(HOST).unwrap(),
             agent: "choria_provision",
             action: "jwt",
@@ -247,7 +247,7 @@ fn a_late_reply_is_recorded_once() {
 #[test]
 fn the_number_of_decoded_replies_is_limited() {
     let mut bench = TableWithRequest::new();
-    for _ in 0..MAX_EXAMINED {
+    for _ in 0..MAX_DECODED_REPLIES {
         assert!(matches!(bench.hear(b"rubbish", 1), ReplyOutcome::Rejected { .. }));
     }
     assert_eq!(bench.hear(b"rubbish", 1), ReplyOutcome::Excess);

@@ -118,10 +118,10 @@ async fn without_a_dns_response_the_fallback_is_used_and_the_reason_reported() {
     let resolver = FakeResolver::default();
     let found = candidates(&srv(), &resolver, &rand::random).await;
     assert_eq!(hosts(&found.addresses), ["puppet"]);
-    assert!(found.trouble.unwrap().contains("_x-puppet-mcollective._tcp.example.net"));
+    assert!(found.dns_problem.unwrap().contains("_x-puppet-mcollective._tcp.example.net"));
     resolver.set(Some(vec![target("broker", 0, 0)]));
     let found = candidates(&srv(), &resolver, &rand::random).await;
-    assert_eq!((hosts(&found.addresses), found.trouble.clone()), (vec!["broker"], None));
+    assert_eq!((hosts(&found.addresses), found.dns_problem.clone()), (vec!["broker"], None));
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn a_domain_without_records_is_reported() {
     let resolver = FakeResolver::default();
     resolver.set(Some(Vec::new()));
     let found = candidates(&srv(), &resolver, &rand::random).await;
-    assert!(found.trouble.unwrap().contains("no SRV records"));
+    assert!(found.dns_problem.unwrap().contains("no SRV records"));
 }
 
 #[test]
