@@ -54,7 +54,7 @@ impl SupervisedJournal {
     async fn commit(&self, host: &str, attempt_id: u64) {
         self.journal.change(|journal| journal.start_attempt(id(host), started(attempt_id)));
         let intent = Intent { step: "configure".into(), at_ms: 6, steps: vec![], helper: None };
-        self.journal.intend(&id(host), attempt_id, intent, Some("the decision")).await;
+        self.journal.record_intent(&id(host), attempt_id, intent, Some("the decision")).await;
     }
 
     /// The hosts in the journal on disk at this moment, with what their next attempt must continue.
@@ -171,7 +171,7 @@ async fn in_memory_nobody_waits_and_the_history_is_kept() {
     let journal = JournalHandle::in_memory();
     journal.change(|journal| journal.start_attempt(id("web1"), started(1)));
     let intent = Intent { step: "configure".into(), at_ms: 6, steps: vec![], helper: None };
-    journal.intend(&id("web1"), 1, intent, Some("x")).await;
+    journal.record_intent(&id("web1"), 1, intent, Some("x")).await;
     assert!(!journal.is_durable());
     assert!(!journal.pause(None).await);
 }

@@ -117,7 +117,7 @@ pub struct HistoryLimits {
     /// Maximum number of attempts per host.
     pub of_one: usize,
     /// Maximum number of attempts of all hosts.
-    pub of_all: usize,
+    pub max_total: usize,
     /// Maximum size of all attempts as JSON, in bytes. This limit is reached first if helpers write long error
     /// messages.
     pub bytes: usize,
@@ -128,7 +128,7 @@ pub struct HistoryLimits {
 impl HistoryLimits {
     /// 20 attempts per host, 50,000 attempts and 32 MiB in total, and 30 days.
     pub const STANDARD: Self =
-        Self { of_one: 20, of_all: 50_000, bytes: 32 << 20, age_ms: 30 * 24 * 3600 * 1000 };
+        Self { of_one: 20, max_total: 50_000, bytes: 32 << 20, age_ms: 30 * 24 * 3600 * 1000 };
 }
 
 impl Default for HistoryLimits {
@@ -145,7 +145,7 @@ pub(crate) struct AttemptHistory {
     /// By attempt number, so the oldest comes first.
     attempts: BTreeMap<u64, StoredAttempt>,
     /// The numbers of each host's attempts, in ascending order.
-    of_host: HashMap<Identity, Vec<u64>>,
+    attempt_ids_by_host: HashMap<Identity, Vec<u64>>,
     /// The attempts that ended in a shutdown, by number, so that they can be found without parsing all.
     shutdowns: BTreeMap<u64, HostShutdown>,
     bytes: usize,
@@ -171,16 +171,16 @@ impl AttemptHistory {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
         self.put(host, attempt.record.attempt_id, &attempt.record, json);
 
-        let mut gone = Vec::new();
-        while let Some(attempt_ids) = self.of_host.get(host)
+        let mut removed_ids = Vec::new();
+        while let Some(attempt_ids) = self.attempt_ids_by_host.get(host)
             && attempt_ids.len() > self.limits.of_one
             && let Some(oldest) = attempt_ids.first().copied()
         {
-            self.drop_one(oldest, &mut gone);
+            self.remove_attempt(oldest, &mut removed_ids);
         }
 
-        gone.append(&mut self.expire(now_ms));
-        gone
+        removed_ids.append(&mut self.expire(now_ms));
+        removed_ids
     }
 
     /// Adds an attempt without applying the limits, as is needed for those that are read from the file.
@@ -202,22 +202,22 @@ impl AttemptHistory {
         };
         self.bytes = self.bytes.saturating_add(stored.bytes);
 
-        if let Some(before) = self.attempts.insert(attempt_id, stored) {
-            self.bytes = self.bytes.saturating_sub(before.bytes);
+        if let Some(replaced) = self.attempts.insert(attempt_id, stored) {
+            self.bytes = self.bytes.saturating_sub(replaced.bytes);
         } else {
-            let attempt_ids = self.of_host.entry(host.clone()).or_default();
-            let place = attempt_ids.partition_point(|known| *known < attempt_id);
-            attempt_ids.insert(place, attempt_id);
+            let attempt_ids = self.attempt_ids_by_host.entry(host.clone()).or_default();
+            let position = attempt_ids.partition_point(|known| *known < attempt_id);
+            attempt_ids.insert(position, attempt_id);
         }
     }
 
     /// The JSON of an attempt, if it is in memory.
-    pub(crate) fn stored(&self, attempt_id: u64) -> Option<&str> {
+    pub(crate) fn json_in_memory(&self, attempt_id: u64) -> Option<&str> {
         self.attempts.get(&attempt_id)?.json.as_deref()
     }
 
     /// All attempts that are in memory: number, host and stored JSON.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
+    pub(crate) fn all_in_memory(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
         self.attempts
             .iter()
             .filter_map(|(attempt_id, stored)| Some((*attempt_id, &stored.host, stored.json.as_deref()?)))
@@ -231,8 +231,11 @@ impl AttemptHistory {
 
     /// The numbers of a host's attempts, oldest first, each with its JSON if that is in memory.
     pub(super) fn texts(&self, host: &Identity) -> Vec<(u64, Option<Box<str>>)> {
-        let attempt_ids = self.of_host.get(host).map_or_default(Vec::as_slice);
-        attempt_ids.iter().map(|attempt_id| (*attempt_id, self.stored(*attempt_id).map(Box::from))).collect()
+        let attempt_ids = self.attempt_ids_by_host.get(host).map_or_default(Vec::as_slice);
+        attempt_ids
+            .iter()
+            .map(|attempt_id| (*attempt_id, self.json_in_memory(*attempt_id).map(Box::from)))
+            .collect()
     }
 
     /// Frees the memory of an attempt that is in the file.
@@ -255,19 +258,21 @@ impl AttemptHistory {
         }
 
         for attempt_id in missing {
-            self.drop_one(attempt_id, &mut Vec::new());
+            self.remove_attempt(attempt_id, &mut Vec::new());
         }
     }
 
     /// The shutdown of a host, if its latest attempt ended in one.
     pub(crate) fn shutdown_of(&self, host: &Identity) -> Option<&HostShutdown> {
-        self.shutdowns.get(self.of_host.get(host)?.last()?)
+        self.shutdowns.get(self.attempt_ids_by_host.get(host)?.last()?)
     }
 
     /// The shutdowns after this time, of the hosts that have had no attempt since.
     pub(crate) fn shutdowns_since(&self, since_ms: i64) -> Vec<HostShutdown> {
         let is_latest = |attempt_id: u64, host: &Identity| {
-            self.of_host.get(host).is_some_and(|attempt_ids| attempt_ids.last() == Some(&attempt_id))
+            self.attempt_ids_by_host
+                .get(host)
+                .is_some_and(|attempt_ids| attempt_ids.last() == Some(&attempt_id))
         };
 
         let recent = self.shutdowns.iter().filter(|(_, shutdown)| shutdown.at_ms > since_ms);
@@ -277,12 +282,12 @@ impl AttemptHistory {
 
     /// The hosts that have attempts.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &Identity> {
-        self.of_host.keys()
+        self.attempt_ids_by_host.keys()
     }
 
     /// Removes a host. Returns the numbers of its attempts.
     pub(crate) fn forget(&mut self, host: &Identity) -> Vec<u64> {
-        let attempt_ids = self.of_host.remove(host).unwrap_or_default();
+        let attempt_ids = self.attempt_ids_by_host.remove(host).unwrap_or_default();
         for attempt_id in &attempt_ids {
             self.shutdowns.remove(attempt_id);
             if let Some(stored) = self.attempts.remove(attempt_id) {
@@ -294,29 +299,29 @@ impl AttemptHistory {
 
     /// Removes attempts that exceed the limits for all hosts. Returns their numbers.
     pub(crate) fn expire(&mut self, now_ms: i64) -> Vec<u64> {
-        let mut gone = Vec::new();
+        let mut removed_ids = Vec::new();
         while let Some((attempt_id, oldest)) = self.attempts.first_key_value() {
-            let is_over_limit = self.attempts.len() > self.limits.of_all || self.bytes > self.limits.bytes;
+            let is_over_limit = self.attempts.len() > self.limits.max_total || self.bytes > self.limits.bytes;
             let is_too_old = now_ms.saturating_sub(oldest.began_ms) > self.limits.age_ms;
             if !is_over_limit && !is_too_old {
                 break;
             }
 
-            self.drop_one(*attempt_id, &mut gone);
+            self.remove_attempt(*attempt_id, &mut removed_ids);
         }
-        gone
+        removed_ids
     }
 
-    fn drop_one(&mut self, attempt_id: u64, gone: &mut Vec<u64>) {
+    fn remove_attempt(&mut self, attempt_id: u64, removed_ids: &mut Vec<u64>) {
         let Some(stored) = self.attempts.remove(&attempt_id) else { return };
         self.bytes = self.bytes.saturating_sub(stored.bytes);
         self.shutdowns.remove(&attempt_id);
-        gone.push(attempt_id);
+        removed_ids.push(attempt_id);
 
-        if let Some(attempt_ids) = self.of_host.get_mut(&stored.host) {
+        if let Some(attempt_ids) = self.attempt_ids_by_host.get_mut(&stored.host) {
             attempt_ids.retain(|known| *known != attempt_id);
             if attempt_ids.is_empty() {
-                self.of_host.remove(&stored.host);
+                self.attempt_ids_by_host.remove(&stored.host);
             }
         }
     }

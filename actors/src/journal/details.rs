@@ -19,15 +19,14 @@ use super::value::StoredValue;
 use super::{Journal, JournalHandle};
 
 /// The prefix of the keys among the journal's values. The server's name follows.
-const PREFIX: &str = "details.";
+const KEY_PREFIX: &str = "details.";
 pub(crate) const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
-const MAX_LIST: usize = 8 << 10;
-/// Maximum length of a name or a value, in characters.
-const MAX_TEXT: usize = 200;
-/// The details of all servers are cut to this size, in bytes, whenever a further [`CHECK_EVERY`] were written.
-const MAX_ALL: usize = 28 << 20;
-const CHECK_EVERY: usize = 4 << 20;
+const MAX_LIST_BYTES: usize = 8 << 10;
+const MAX_TEXT_CHARS: usize = 200;
+/// The details of all servers are cut to this size, in bytes, whenever a further [`CHECK_EVERY_BYTES`] were written.
+const MAX_TOTAL_BYTES: usize = 28 << 20;
+const CHECK_EVERY_BYTES: usize = 4 << 20;
 /// Facts whose name contains one of these are redacted.
 const SECRET_WORDS: [&str; 11] = [
     "pass",
@@ -82,7 +81,7 @@ pub struct ServerDetails {
 impl ServerDetails {
     /// Details with only the version and the time of the report, in Unix seconds.
     pub(crate) fn reported(version: &str, at: i64) -> Self {
-        Self { at, version: escape_bounded(version, MAX_TEXT), ..Self::default() }
+        Self { at, version: escape_bounded(version, MAX_TEXT_CHARS), ..Self::default() }
     }
 
     /// Flattens the facts into dotted names, and redacts those that may be secret. `inventory` is the JSON response
@@ -96,7 +95,7 @@ impl ServerDetails {
         let outputs = serde_json::from_str::<Outputs>(inventory);
         let mut queue: VecDeque<_> = outputs.map_or_default(|outputs| outputs.facts).into_iter().collect();
         let mut details = self;
-        let mut room = MAX_LIST;
+        let mut room = MAX_LIST_BYTES;
 
         // Level by level, because deeply nested facts matter least.
         while let Some((name, value)) = queue.pop_front() {
@@ -114,12 +113,12 @@ impl ServerDetails {
                     REDACTED.to_owned()
                 }
                 Value::Object(fields) => {
-                    let name = escape_bounded(&name, MAX_TEXT);
+                    let name = escape_bounded(&name, MAX_TEXT_CHARS);
                     queue.extend(fields.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
                     continue;
                 }
                 Value::Array(items) if items.iter().any(|item| item.is_object() || item.is_array()) => {
-                    let name = escape_bounded(&name, MAX_TEXT);
+                    let name = escape_bounded(&name, MAX_TEXT_CHARS);
                     queue.extend(
                         items.into_iter().enumerate().map(|(at, item)| (format!("{name}.{at}"), item)),
                     );
@@ -136,7 +135,7 @@ impl ServerDetails {
     /// Summarizes a `configure` request: the sizes of credentials, the names of policies, and the settings.
     pub(crate) fn sent(input: &ConfigureInput<'_>) -> BTreeMap<String, String> {
         let mut sent = BTreeMap::new();
-        let mut room = MAX_LIST;
+        let mut room = MAX_LIST_BYTES;
 
         let parts = [
             ("(CA)", &input.ca),
@@ -159,8 +158,8 @@ impl ServerDetails {
         let settings: BTreeMap<String, &serde_json::value::RawValue> =
             serde_json::from_str(&input.config).unwrap_or_default();
         for (name, value) in settings {
-            let is_open = DISPLAYABLE_SETTINGS.contains(&name.as_str());
-            let shown = if is_open { serde_json::from_str::<String>(value.get()).ok() } else { None };
+            let is_displayable = DISPLAYABLE_SETTINGS.contains(&name.as_str());
+            let shown = if is_displayable { serde_json::from_str::<String>(value.get()).ok() } else { None };
             add(&mut sent, &mut room, &name, shown.as_deref().unwrap_or(REDACTED));
         }
         sent
@@ -193,14 +192,13 @@ fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: 
         return;
     }
 
-    let name = escape_bounded(name, MAX_TEXT);
-    let text = escape_bounded(if looks_secret(text) { REDACTED } else { text }, MAX_TEXT);
+    let name = escape_bounded(name, MAX_TEXT_CHARS);
+    let text = escape_bounded(if looks_secret(text) { REDACTED } else { text }, MAX_TEXT_CHARS);
     *room = room.saturating_sub(name.len() + text.len());
     list.insert(name, text);
 }
 
-/// When these details were reported, and the length of their text. `OnDisk` replaces a text that only the journal's
-/// file has, and `Binary` is only used for snapshots.
+/// When these details were reported, and the length of their text.
 fn time_and_size(value: &StoredValue) -> (i64, usize) {
     match value {
         StoredValue::Text(text) => {
@@ -216,7 +214,7 @@ fn time_and_size(value: &StoredValue) -> (i64, usize) {
 /// Frees the memory of a value that has been written to the file, if it holds the details of a server. Its time and
 /// size stay in memory, so that `limit_details` doesn't have to read the file.
 pub(super) fn release_details(key: &str, value: &mut StoredValue) {
-    if key.starts_with(PREFIX) {
+    if key.starts_with(KEY_PREFIX) {
         let (at, bytes) = time_and_size(value);
         *value = StoredValue::OnDisk { at, bytes };
     }
@@ -224,18 +222,19 @@ pub(super) fn release_details(key: &str, value: &mut StoredValue) {
 
 impl Journal {
     pub(super) fn forget_details(&mut self, host: &Identity) {
-        self.set_value(format!("{PREFIX}{host}"), None);
+        self.set_value(format!("{KEY_PREFIX}{host}"), None);
     }
 
     /// Removes the oldest details until the others fit.
     fn limit_details(&mut self, max_bytes: usize) {
-        let all = || self.values.range(PREFIX.to_owned()..).take_while(|(key, _)| key.starts_with(PREFIX));
-        let mut size: usize = all().map(|(_, value)| time_and_size(value).1).sum();
+        let all_details =
+            || self.values.range(KEY_PREFIX.to_owned()..).take_while(|(key, _)| key.starts_with(KEY_PREFIX));
+        let mut size: usize = all_details().map(|(_, value)| time_and_size(value).1).sum();
         if size <= max_bytes {
             return;
         }
 
-        let mut oldest: Vec<_> = all().map(|(key, value)| (time_and_size(value), key)).collect();
+        let mut oldest: Vec<_> = all_details().map(|(key, value)| (time_and_size(value), key)).collect();
         oldest.sort_unstable();
 
         let mut surplus = Vec::new();
@@ -256,7 +255,7 @@ impl Journal {
 impl JournalHandle {
     /// The details as they are stored, without the facts that are only in the server's snapshot.
     pub(crate) fn stored_details(&self, host: &Identity) -> Option<ServerDetails> {
-        serde_json::from_str(&self.text(&format!("{PREFIX}{host}"))?).ok()
+        serde_json::from_str(&self.text(&format!("{KEY_PREFIX}{host}"))?).ok()
     }
 
     /// Saves what an attempt to provision the host has learned.
@@ -277,12 +276,12 @@ impl JournalHandle {
         let Ok(text) = serde_json::to_string(&details) else { return };
 
         self.change(|journal| {
-            // `details_room` counts down the bytes until the next check, which has to visit all servers.
-            journal.details_room = journal.details_room.saturating_sub(text.len());
-            journal.set_value(format!("{PREFIX}{host}"), Some(text));
-            if journal.details_room == 0 {
-                journal.details_room = CHECK_EVERY;
-                journal.limit_details(MAX_ALL);
+            // The check has to visit all servers, so it is rare.
+            journal.details_bytes_until_check = journal.details_bytes_until_check.saturating_sub(text.len());
+            journal.set_value(format!("{KEY_PREFIX}{host}"), Some(text));
+            if journal.details_bytes_until_check == 0 {
+                journal.details_bytes_until_check = CHECK_EVERY_BYTES;
+                journal.limit_details(MAX_TOTAL_BYTES);
             }
         });
     }
@@ -319,7 +318,7 @@ mod tests {
             assert!(details.facts.len() < 50 && details.facts.len() + details.more_facts == 5000);
             journal.save_details(&host(n), details);
         }
-        journal.change(|journal| journal.limit_details(4 * MAX_LIST));
+        journal.change(|journal| journal.limit_details(4 * MAX_LIST_BYTES));
         let kept: Vec<_> = (0..10).filter(|n| journal.stored_details(&host(*n)).is_some()).collect();
         assert_eq!(kept, [0, 1, 2]);
         journal.forget(&host(1));

@@ -116,11 +116,11 @@ impl<T: Copy> ServerHistory<T> {
     }
 
     /// Converts all times.
-    pub(crate) fn map_times<U>(self, convert: impl Fn(T) -> U) -> ServerHistory<U> {
+    pub(crate) fn map_times<U>(self, map_time: impl Fn(T) -> U) -> ServerHistory<U> {
         ServerHistory {
             failures: self.failures,
             lost: self.lost,
-            failing_since: self.failing_since.map(&convert),
+            failing_since: self.failing_since.map(&map_time),
             failure: self.failure.map(|failure| {
                 let AttemptFailure { cause, reason, error, parts, at, since, helper } = *failure;
                 Box::new(AttemptFailure {
@@ -128,13 +128,13 @@ impl<T: Copy> ServerHistory<T> {
                     reason,
                     error,
                     parts,
-                    at: convert(at),
-                    since: convert(since),
+                    at: map_time(at),
+                    since: map_time(since),
                     helper,
                 })
             }),
-            first_seen: convert(self.first_seen),
-            last_seen: convert(self.last_seen),
+            first_seen: map_time(self.first_seen),
+            last_seen: map_time(self.last_seen),
             newest_event: self.newest_event,
         }
     }

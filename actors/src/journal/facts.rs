@@ -23,7 +23,7 @@ pub(crate) const SNAPSHOT: &str = "snapshot.";
 pub(crate) const DEPLOYMENT_KEYS: &str = "site_keys";
 
 /// Separates the facts from a snapshot of format 6, when an old journal is converted. The module `snapshot` supplies
-/// the function (`split_stored`), because it knows how snapshots are encrypted.
+/// the function, because it knows how snapshots are encrypted.
 ///
 /// Takes the journal's key, the value of [`DEPLOYMENT_KEYS`], and the name and encrypted snapshot of a server.
 /// Returns that snapshot without its facts, and the facts, both encrypted. `None` if the snapshot has no facts, or

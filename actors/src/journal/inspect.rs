@@ -82,10 +82,10 @@ impl StorageBackend for Overlay {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
 
-        // `stored` comes from the real file, and `added` lies beyond the file's valid bytes.
-        let (stored, added) = out.split_at_mut(distance(offset, changes.valid_file_len).min(out.len()));
-        self.file.read_exact_at(stored, offset)?;
-        added.fill(0);
+        let (from_file, beyond_file) =
+            out.split_at_mut(distance(offset, changes.valid_file_len).min(out.len()));
+        self.file.read_exact_at(from_file, offset)?;
+        beyond_file.fill(0);
 
         // Replay the writes on top. Both slices begin where the write and the read start to overlap.
         for (start, data) in &changes.writes {

@@ -83,23 +83,19 @@ pub(super) struct OpenAttempt {
     /// The last step that was about to change the host.
     intent: Option<Intent>,
     /// The last such step that the host has confirmed.
-    done: Option<String>,
+    confirmed_step: Option<String>,
     /// The attempt's entries as they are stored.
-    written: Vec<String>,
+    stored_entries: Vec<String>,
     /// One of the attempt's stored entries could not be parsed at startup, so its progress is uncertain.
     has_unreadable_entry: bool,
 }
 
 impl OpenAttempt {
     /// What the next attempt would have to finish if the instance ended now.
-    ///
-    /// - `Configure`: `configure` may have been sent, but no reply is known.
-    /// - `Restart`: the host is configured, and `restart` has certainly not been sent.
-    /// - `Restarted`: the host is configured, and `restart` may have been sent.
     fn unfinished(&self) -> Option<Unfinished> {
-        let done = |step: &str| self.done.as_deref() == Some(step);
+        let is_confirmed = |step: &str| self.confirmed_step.as_deref() == Some(step);
         match self.intent.as_ref().map(|intent| intent.step.as_str()) {
-            Some(CONFIGURE) if done(CONFIGURE) => Some(Unfinished::Restart),
+            Some(CONFIGURE) if is_confirmed(CONFIGURE) => Some(Unfinished::Restart),
             Some(CONFIGURE) => Some(Unfinished::Configure),
             Some(RESTART) => Some(Unfinished::Restarted),
             // The unreadable entry may have been the intent to configure.
@@ -109,13 +105,13 @@ impl OpenAttempt {
         }
     }
 
-    /// The history record for this attempt if it is lost. `what` names the instance or task that stopped.
-    fn lost(&self, attempt_id: u64, what: &str) -> AttemptRecord {
+    /// `stopped_part` names the instance or task that stopped, for the error message.
+    fn record_as_lost(&self, attempt_id: u64, stopped_part: &str) -> AttemptRecord {
         let intent = self.intent.as_ref();
         let mut steps = intent.map_or_default(|intent| intent.steps.clone());
         if let Some(intent) = intent
             && let Some(last) = steps.last_mut()
-            && self.done.as_ref() != Some(&intent.step)
+            && self.confirmed_step.as_ref() != Some(&intent.step)
         {
             last.error.get_or_insert_with(|| NO_REPLY.to_owned());
         }
@@ -130,7 +126,7 @@ impl OpenAttempt {
             took_ms: u64::try_from(last_ms.saturating_sub(self.started.at_ms)).unwrap_or(0),
             ending: AttemptResult::Lost,
             cause: None,
-            error: Some(format!("{what} stopped during the provisioning attempt{unknown}")),
+            error: Some(format!("{stopped_part} stopped during the provisioning attempt{unknown}")),
             steps,
             helper: intent.and_then(|intent| intent.helper.clone()),
         }
@@ -162,7 +158,7 @@ pub struct Journal {
     /// The encrypted facts that are not in the file yet. `None` is a deletion.
     pub(super) unwritten_facts: BTreeMap<Identity, Option<Arc<[u8]>>>,
     /// How many bytes of details may be written before their size is checked.
-    pub(super) details_room: usize,
+    pub(super) details_bytes_until_check: usize,
     pub(super) paused: Option<PausedBy>,
     /// The highest attempt number that has been used.
     last_attempt_id: u64,
@@ -214,29 +210,29 @@ impl Journal {
             host,
             started,
             intent: None,
-            done: None,
-            written: Vec::new(),
+            confirmed_step: None,
+            stored_entries: Vec::new(),
             has_unreadable_entry: false,
         };
         self.open_attempts.insert(attempt_id, open);
-        self.advance(attempt_id, entry);
+        self.append_entry(attempt_id, entry);
     }
 
     /// Records that an attempt is about to execute a step that changes the host. `material` is the encrypted input
     /// of `configure`, so that it can be sent again if the reply is lost.
-    pub fn intend(&mut self, attempt_id: u64, intent: Intent, material: Option<Vec<u8>>) {
+    pub fn record_intent(&mut self, attempt_id: u64, intent: Intent, material: Option<Vec<u8>>) {
         if let Some(material) = material
             && let Some(open) = self.open_attempts.get(&attempt_id)
         {
             self.materials.insert(open.host.clone(), material.clone());
             self.writes.push(RowChange::Material { host: open.host.clone(), sealed: Some(material) });
         }
-        self.advance(attempt_id, AttemptEntry::Intended(intent));
+        self.append_entry(attempt_id, AttemptEntry::Intended(intent));
     }
 
     /// Records that the host confirmed a step that changes it.
     pub(crate) fn confirm(&mut self, attempt_id: u64, step: &str) {
-        self.advance(attempt_id, AttemptEntry::Done { step: step.to_owned() });
+        self.append_entry(attempt_id, AttemptEntry::Done { step: step.to_owned() });
     }
 
     /// Records the end of an attempt, and what is known of the host now; `None` if there is nothing to save.
@@ -262,14 +258,14 @@ impl Journal {
         now_ms: i64,
     ) {
         if let Some(open) = self.drop_attempt(attempt_id) {
-            self.add_attempt(&host, &open.lost(attempt_id, "an internal task").into(), now_ms);
+            self.add_attempt(&host, &open.record_as_lost(attempt_id, "an internal task").into(), now_ms);
         }
         self.save(host, server);
     }
 
     /// Removes an attempt whose host never answered, without adding it to the history. Also removes the host's saved
     /// state and material.
-    pub(crate) fn drop_vanished(&mut self, host: Identity, attempt_id: u64) {
+    pub(crate) fn drop_unanswered_attempt(&mut self, host: Identity, attempt_id: u64) {
         self.drop_attempt(attempt_id);
         self.save(host, None);
     }
@@ -283,12 +279,12 @@ impl Journal {
             self.writes.push(RowChange::Material { host: host.clone(), sealed: None });
         }
 
-        let rows = self.unreadable.len();
+        let count_before = self.unreadable.len();
         self.unreadable.retain(|row| !row.is_server(&host));
-        let was_unreadable = self.unreadable.len() < rows;
+        let was_unreadable = self.unreadable.len() < count_before;
 
         if let Some(server) = server {
-            self.writes.push(RowChange::Server { host: host.clone(), text: text(&server) });
+            self.writes.push(RowChange::Server { host: host.clone(), text: to_json(&server) });
             self.servers.insert(host, server);
         } else {
             let was_saved = self.servers.remove(&host).is_some();
@@ -301,7 +297,7 @@ impl Journal {
     /// Records a provider step, before or after its execution. Its secrets are already encrypted.
     pub(crate) fn add_step(&mut self, host: Identity, text: String) {
         let records = self.steps.entry(host.clone()).or_default();
-        let number = count(records);
+        let number = next_step_position(records);
         records.insert(number, text.clone());
         self.writes.push(RowChange::Step { host, number, text });
     }
@@ -309,15 +305,16 @@ impl Journal {
     /// Records that the provider steps of a host are finished or undone.
     pub(crate) fn drop_steps(&mut self, host: &Identity) {
         if let Some(records) = self.steps.remove(host) {
-            self.writes.push(RowChange::DropSteps { host: host.clone(), entries: count(&records) });
+            self.writes
+                .push(RowChange::DropSteps { host: host.clone(), entries: next_step_position(&records) });
         }
     }
 
     /// Removes a host and its history. Returns true if it had a history.
     pub fn forget(&mut self, host: &Identity) -> bool {
-        let gone = self.history.forget(host);
-        let is_known = !gone.is_empty();
-        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
+        let removed_ids = self.history.forget(host);
+        let had_history = !removed_ids.is_empty();
+        self.writes.extend(removed_ids.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
 
         let open = self.open_attempts.iter().filter(|(_, open)| open.host == *host);
         for attempt_id in open.map(|(attempt_id, _)| *attempt_id).collect::<Vec<_>>() {
@@ -327,25 +324,25 @@ impl Journal {
         self.drop_steps(host);
         self.forget_details(host);
         self.save(host.clone(), None);
-        is_known
+        had_history
     }
 
     /// Saves an operator's pause, or its end.
     pub fn pause(&mut self, pause: Option<PausedBy>) {
         self.unreadable.retain(|row| !matches!(row, RowChange::Pause(_)));
-        self.writes.push(RowChange::Pause(pause.as_ref().and_then(text)));
+        self.writes.push(RowChange::Pause(pause.as_ref().and_then(to_json)));
         self.paused = pause;
     }
 
     /// Stores a JSON text under this key. `None` deletes the value.
     pub(crate) fn set_value(&mut self, key: String, text: Option<String>) {
         let value = text.map(|text| StoredValue::new(&key, text.into()));
-        self.share_value(key, value);
+        self.set_stored_value(key, value);
     }
 
     /// Like [`Self::set_value`], for a value whose memory the caller may share, as a server's record does with its
     /// snapshot. An unchanged value is not written.
-    pub(super) fn share_value(&mut self, key: String, value: Option<StoredValue>) {
+    pub(super) fn set_stored_value(&mut self, key: String, value: Option<StoredValue>) {
         if self.values.get(&key) != value.as_ref() {
             let text = value.as_ref().and_then(StoredValue::text);
             self.writes.push(RowChange::Value { key: key.clone(), text });
@@ -359,19 +356,19 @@ impl Journal {
 
     fn drop_attempt(&mut self, attempt_id: u64) -> Option<OpenAttempt> {
         let open = self.open_attempts.remove(&attempt_id)?;
-        let entries = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
+        let entries = u32::try_from(open.stored_entries.len()).unwrap_or(u32::MAX);
         self.writes.push(RowChange::DropEntries { attempt_id, entries });
         Some(open)
     }
 
     /// Appends an entry to a running attempt.
-    fn advance(&mut self, attempt_id: u64, entry: AttemptEntry) {
+    fn append_entry(&mut self, attempt_id: u64, entry: AttemptEntry) {
         // Ignore entries of attempts that have ended or never started.
         let Some(open) = self.open_attempts.get_mut(&attempt_id) else { return };
-        let Some(text) = text(&entry) else { return };
+        let Some(text) = to_json(&entry) else { return };
 
-        let number = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
-        open.written.push(text.clone());
+        let number = u32::try_from(open.stored_entries.len()).unwrap_or(u32::MAX);
+        open.stored_entries.push(text.clone());
 
         match entry {
             AttemptEntry::Started { .. } => {}
@@ -381,7 +378,7 @@ impl Journal {
                 if step == CONFIGURE && self.materials.remove(&open.host).is_some() {
                     self.writes.push(RowChange::Material { host: open.host.clone(), sealed: None });
                 }
-                open.done = Some(step);
+                open.confirmed_step = Some(step);
             }
         }
         self.writes.push(RowChange::Entry { attempt_id, number, text });
@@ -390,23 +387,22 @@ impl Journal {
     fn add_attempt(&mut self, host: &Identity, explained: &ExplainedAttempt, now_ms: i64) {
         let attempt = &explained.record;
         self.last_attempt_id = self.last_attempt_id.max(attempt.attempt_id);
-        // `gone` has the numbers of the attempts that the limits of the history have pushed out.
-        let gone = self.history.add(host, explained, now_ms);
+        let removed_ids = self.history.add(host, explained, now_ms);
 
-        if let Some(text) = self.history.stored(attempt.attempt_id) {
+        if let Some(text) = self.history.json_in_memory(attempt.attempt_id) {
             self.writes.push(RowChange::Attempt {
                 attempt_id: attempt.attempt_id,
                 host: host.clone(),
                 text: text.to_owned(),
             });
         }
-        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
+        self.writes.extend(removed_ids.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
     }
 
     /// Restores a row from the file. Returns an error if it can't be read. What the row describes then counts as
     /// unknown, never as not done.
     pub(super) fn restore(&mut self, row: RowChange) -> Result<(), String> {
-        let restored = self.read(&row);
+        let restored = self.load_row(&row);
         // The rows are already in the file.
         self.writes.clear();
         if restored.is_err() {
@@ -415,7 +411,7 @@ impl Journal {
         restored
     }
 
-    fn read(&mut self, row: &RowChange) -> Result<(), String> {
+    fn load_row(&mut self, row: &RowChange) -> Result<(), String> {
         match row {
             RowChange::Entry { attempt_id, text, .. } => self.read_attempt_entry(*attempt_id, text)?,
             RowChange::Server { host, text: Some(text) } => {
@@ -466,10 +462,10 @@ impl Journal {
             Ok(_) if !self.open_attempts.contains_key(&attempt_id) => {
                 return Err("the start record of this provisioning attempt cannot be read".to_owned());
             }
-            Ok(entry) => self.advance(attempt_id, entry),
+            Ok(entry) => self.append_entry(attempt_id, entry),
             Err(why) => {
                 if let Some(open) = self.open_attempts.get_mut(&attempt_id) {
-                    open.written.push(text.to_owned());
+                    open.stored_entries.push(text.to_owned());
                     open.has_unreadable_entry = true;
                 }
                 return Err(why);
@@ -480,23 +476,23 @@ impl Journal {
 
     /// Removes the oldest finished attempts, as far as they exceed the limits on age, total number and size.
     pub(super) fn expire(&mut self, now_ms: i64) {
-        let gone = self.history.expire(now_ms);
-        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
+        let removed_ids = self.history.expire(now_ms);
+        self.writes.extend(removed_ids.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
     }
 
     /// The whole state, to write to an empty file. Rows that are only on disk, such as facts, are not included.
-    pub(super) fn all(&self) -> Vec<RowChange> {
+    pub(super) fn all_rows(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
         for (attempt_id, open) in &self.open_attempts {
-            for (number, text) in (0..).zip(&open.written) {
+            for (number, text) in (0..).zip(&open.stored_entries) {
                 writes.push(RowChange::Entry { attempt_id: *attempt_id, number, text: text.clone() });
             }
         }
 
         for (host, server) in &self.servers {
-            writes.push(RowChange::Server { host: host.clone(), text: text(server) });
+            writes.push(RowChange::Server { host: host.clone(), text: to_json(server) });
         }
-        for (attempt_id, host, json) in self.history.all() {
+        for (attempt_id, host, json) in self.history.all_in_memory() {
             writes.push(RowChange::Attempt { attempt_id, host: host.clone(), text: json.to_owned() });
         }
         for (host, sealed) in &self.materials {
@@ -518,7 +514,7 @@ impl Journal {
             writes.push(RowChange::Unreadable { table: table.clone(), key: key.clone(), text: text.clone() });
         }
 
-        writes.push(RowChange::Pause(self.paused.as_ref().and_then(text)));
+        writes.push(RowChange::Pause(self.paused.as_ref().and_then(to_json)));
         // These come last, so that an unreadable pause row overwrites the default pause that was substituted for
         // it.
         writes.extend(self.unreadable.iter().cloned());
@@ -540,7 +536,7 @@ impl Journal {
         for attempt_id in self.open_attempts.keys().copied().collect::<Vec<_>>() {
             let Some(open) = self.drop_attempt(attempt_id) else { continue };
             let unfinished = open.unfinished();
-            let attempt = open.lost(attempt_id, "the instance");
+            let attempt = open.record_as_lost(attempt_id, "the instance");
             let OpenAttempt { host, started: AttemptStarted { mut server, .. }, intent, .. } = open;
             self.add_attempt(&host, &attempt.into(), now_ms);
 
@@ -558,11 +554,11 @@ impl Journal {
 
 /// The number of a host's provider step records, which is also the position of the next one. It follows from the last
 /// position, so that it includes records that could not be read.
-fn count(records: &BTreeMap<u32, String>) -> u32 {
+fn next_step_position(records: &BTreeMap<u32, String>) -> u32 {
     records.last_key_value().map_or(0, |(last, _)| last.saturating_add(1))
 }
 
-fn text(value: &impl serde::Serialize) -> Option<String> {
+fn to_json(value: &impl serde::Serialize) -> Option<String> {
     // These types contain only strings and numbers, so this can't fail.
     serde_json::to_string(value).ok()
 }

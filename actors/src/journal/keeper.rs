@@ -23,14 +23,14 @@ use crate::metrics::Recorder;
 /// Mailbox capacity. One wake-up is enough, however many entries there are.
 const MAILBOX: usize = 4;
 /// How long to collect entries for one commit when a caller is waiting.
-const GATHER: Duration = Duration::from_millis(2);
+const GATHER_FOR: Duration = Duration::from_millis(2);
 /// The shortest time between the starts of two commits for callers. A commit costs far more than its entries.
 const COMMIT_GAP: Duration = Duration::from_millis(10);
 /// Commit interval for entries that no caller is waiting for.
 const FLUSH_EVERY: Duration = Duration::from_millis(250);
 /// After a disk error, each commit tries a new file. A large state takes long to write, so the next attempt
 /// waits for this multiple of that time.
-const REST_FACTOR: u32 = 10;
+const REWRITE_BACKOFF_FACTOR: u32 = 10;
 /// How often failures to write a new file are logged and counted. Also the longest wait between two tries.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
@@ -42,11 +42,9 @@ pub struct JournalKeeper {
     /// `None` while there is no usable file. Each commit then tries to write a new one.
     file: Option<JournalFile>,
     generation: u64,
-    /// A commit is scheduled, and further entries are collected until then.
-    gathering: bool,
+    is_commit_scheduled: bool,
     last_commit: Instant,
-    /// The earliest time for the next try to write a new file.
-    next_attempt: Instant,
+    next_rewrite: Instant,
     /// The earliest time at which another failure to write a new file is reported.
     next_report: Instant,
     /// Tells the supervisor that the actor has ended, when it is dropped.
@@ -67,9 +65,9 @@ impl JournalHandle {
                 wall_ms,
                 file: None,
                 generation: 0,
-                gathering: false,
+                is_commit_scheduled: false,
                 last_commit: Instant::now(),
-                next_attempt: Instant::now(),
+                next_rewrite: Instant::now(),
                 next_report: Instant::now(),
                 _notice: notice,
             }
@@ -94,25 +92,25 @@ impl JournalKeeper {
     }
 
     /// Tells the callers that wait for the batch whether their entries are on disk.
-    fn end_batch(&self, durable: bool) {
+    fn end_batch(&self, is_durable: bool) {
         let waiters = {
             let mut state = self.journal.lock();
             if state.generation != self.generation {
                 return;
             }
-            state.has_failed = !durable;
+            state.has_failed = !is_durable;
             std::mem::take(&mut state.batch_waiters)
         };
 
         for waiter in waiters {
             // The caller may have stopped waiting.
-            let _ = waiter.send(durable);
+            let _ = waiter.send(is_durable);
         }
     }
 
     /// Writes all queued entries, or the whole state if there is no open file.
     fn commit(&mut self) {
-        self.gathering = false;
+        self.is_commit_scheduled = false;
         let Some(file) = &self.file else { return self.rewrite() };
 
         let writes = self.begin_batch().map(|mut state| {
@@ -136,21 +134,21 @@ impl JournalKeeper {
         match file.write(&writes) {
             Ok(()) => {
                 self.recorder.journal_committed(writes.len(), began.elapsed());
-                self.note_written(&writes);
+                self.release_written_rows(&writes);
                 self.end_batch(true);
             }
-            Err(error) => self.degrade(&error.into()),
+            Err(error) => self.handle_disk_error(&error.into()),
         }
     }
 
     /// Frees the memory of the written facts, details and finished attempts, which are read from the file from now
     /// on.
-    fn note_written(&self, writes: &[RowChange]) {
-        self.if_current(|state| state.journal.note_written(writes));
+    fn release_written_rows(&self, writes: &[RowChange]) {
+        self.change_if_current(|state| state.journal.release_written_rows(writes));
     }
 
     /// Changes the state, unless this instance has been replaced.
-    fn if_current(&self, change: impl FnOnce(&mut JournalState)) {
+    fn change_if_current(&self, change: impl FnOnce(&mut JournalState)) {
         let mut state = self.journal.lock();
         if state.generation == self.generation {
             change(&mut state);
@@ -160,7 +158,7 @@ impl JournalKeeper {
     /// Replaces the reader. The previous file is closed after the lock is released, because closing writes to the
     /// disk.
     fn set_reader(&self, mut file: JournalReader) {
-        self.if_current(|state| std::mem::swap(&mut state.reader, &mut file));
+        self.change_if_current(|state| std::mem::swap(&mut state.reader, &mut file));
     }
 
     /// Switches to memory only. Returns false if this instance has been replaced.
@@ -168,7 +166,7 @@ impl JournalKeeper {
         self.file = None;
         let Some(mut state) = self.begin_batch() else { return false };
         // Stop queuing changes. A new file gets the whole state instead.
-        state.durable = false;
+        state.is_queueing = false;
         state.queue.clear();
         self.journal.publish_room(&state);
         drop(state);
@@ -179,7 +177,7 @@ impl JournalKeeper {
 
     /// Handles a disk error: continues in memory, and renames the old file, because it is no longer up to
     /// date.
-    fn degrade(&mut self, error: &StoreError) {
+    fn handle_disk_error(&mut self, error: &StoreError) {
         let is_current = self.continue_in_memory();
         if !is_current {
             return;
@@ -190,7 +188,7 @@ impl JournalKeeper {
             // After an error, the database refuses reads too, so the file has to be opened again.
             self.set_reader(JournalReader::Closed);
             log_unwritable(error, &directory.set_aside((self.wall_ms)()));
-            self.set_reader(directory.last_reader());
+            self.set_reader(directory.open_latest_read_only());
         }
     }
 
@@ -203,7 +201,7 @@ impl JournalKeeper {
     /// ended before it had written its batch.
     fn rewrite(&mut self) {
         let began = Instant::now();
-        if began < self.next_attempt {
+        if began < self.next_rewrite {
             self.continue_in_memory();
             return;
         }
@@ -211,26 +209,26 @@ impl JournalKeeper {
 
         let mut reader = self.journal.lock().reader.clone();
         if !matches!(reader, JournalReader::Open(_)) {
-            reader = directory.last_reader();
+            reader = directory.open_latest_read_only();
             self.set_reader(reader.clone());
         }
 
         let writes = self.begin_batch().map(|mut state| {
-            // Load the details and attempts that only the old file has, so that `all` includes them.
+            // Load the details and attempts that only the old file has, so that `all_rows` includes them.
             state.journal.reload(&reader);
             // Queue changes again from here on. Callers are only told of success by `end_batch`.
-            state.durable = true;
+            state.is_queueing = true;
             state.queue.clear();
-            state.journal.all()
+            state.journal.all_rows()
         });
         let Some(writes) = writes else { return };
 
-        let renewed = directory.rewrite(&writes, &reader);
-        self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
-        match renewed {
+        let rewritten = directory.rewrite(&writes, &reader);
+        self.next_rewrite = Instant::now() + (began.elapsed() * REWRITE_BACKOFF_FACTOR).min(REPORT_EVERY);
+        match rewritten {
             Ok(file) => {
                 self.set_reader(JournalReader::of(Some(&file)));
-                self.note_written(&writes);
+                self.release_written_rows(&writes);
                 self.file = Some(file);
                 self.end_batch(true);
                 self.recorder.journal_durable(true);
@@ -249,10 +247,10 @@ impl JournalKeeper {
     }
 }
 
-/// Logs that the journal can't be written. `kept` says what has become of the old file.
-pub(super) fn log_unwritable(error: &StoreError, kept: &str) {
+/// Logs that the journal can't be written.
+pub(super) fn log_unwritable(error: &StoreError, old_file_note: &str) {
     tracing::error!(
-        "the journal in `state_dir` cannot be written: {}; {kept}; provisioning continues with the \
+        "the journal in `state_dir` cannot be written: {}; {old_file_note}; provisioning continues with the \
          state in memory until a new file can be written",
         chain(error)
     );
@@ -289,7 +287,7 @@ impl Actor for JournalKeeper {
     fn stopped(&mut self, _: &mut Self::Context) {
         // After a panic, the next instance writes the whole state.
         if !std::thread::panicking() {
-            self.next_attempt = Instant::now();
+            self.next_rewrite = Instant::now();
             self.commit();
             // A database that is still open when the process ends needs a repair.
             if self.journal.directory.is_some() {
@@ -308,9 +306,9 @@ impl Handler<WritesDue> for JournalKeeper {
     type Result = ();
 
     fn handle(&mut self, _: WritesDue, ctx: &mut Self::Context) {
-        if !self.gathering {
-            self.gathering = true;
-            let delay = COMMIT_GAP.saturating_sub(self.last_commit.elapsed()).max(GATHER);
+        if !self.is_commit_scheduled {
+            self.is_commit_scheduled = true;
+            let delay = COMMIT_GAP.saturating_sub(self.last_commit.elapsed()).max(GATHER_FOR);
             ctx.run_later(delay, |me, _| me.commit());
         }
     }

@@ -23,17 +23,21 @@ use super::store::{
 };
 use crate::model::reason::FailureReason;
 
-/// Converts the journal in the state directory from the format `old` to the current one. After an error, the old
+/// Converts the journal in the state directory from `old_format` to the current one. After an error, the old
 /// journal is unchanged.
 ///
 /// `split` separates the facts from a server's *snapshot*, the encrypted copy of what it reported and was sent.
-pub(super) fn convert(directory: &StateDirectory, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
-    if old < 5 {
-        directory.replace_by_copy(|path| convert_file(directory, path, old, split))?;
+pub(super) fn convert(
+    directory: &StateDirectory,
+    old_format: u64,
+    split: SplitSnapshot,
+) -> Result<(), StoreError> {
+    if old_format < 5 {
+        directory.replace_by_copy(|path| convert_file(directory, path, old_format, split))?;
     } else {
         // From format 5 on, a journal stores the identity of its file (`origin.rs`). After a crash, a converted
         // copy would count as restored from a backup, so convert in place.
-        convert_file(directory, &directory.path.join(FILE), old, split)?;
+        convert_file(directory, &directory.path.join(FILE), old_format, split)?;
     }
 
     tracing::info!(path = %directory.path.display(), "converted the journal to format {FORMAT}");
@@ -44,20 +48,20 @@ pub(super) fn convert(directory: &StateDirectory, old: u64, split: SplitSnapshot
 pub(super) fn convert_file(
     directory: &StateDirectory,
     path: &Path,
-    old: u64,
+    old_format: u64,
     split: SplitSnapshot,
 ) -> Result<(), StoreError> {
     open_database(|builder| {
         let database = builder.open(path)?;
         let transaction = database.begin_write()?;
 
-        if old == 1 {
+        if old_format == 1 {
             drop_overtaken_attempts(&transaction)?;
-            convert_rows(&transaction)?;
+            convert_format_1_rows(&transaction)?;
         }
         // Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed. The
         // merge also runs on files of format 3, where it changes nothing unless such a value is left.
-        if old < 4 {
+        if old_format < 4 {
             merge_pending(&transaction)?;
         }
         // Format 4 adds which machine owns each name. That needs no conversion, but a version that would ignore the
@@ -66,7 +70,7 @@ pub(super) fn convert_file(
         // Format 5 stores the reason of each failure. Its records also have new fields, but `servers` reads their
         // earlier forms, because a cluster's bucket has them too. What `admission` has added for removed and
         // short-lived machines changes none of its rows either.
-        if old < 5 {
+        if old_format < 5 {
             add_reasons(&transaction)?;
         }
         // Format 6 needs no conversion either. It has the rows that 0.4.0 wrote under the number 5, and keeps out
@@ -84,7 +88,7 @@ pub(super) fn convert_file(
 }
 
 /// Converts the rows of format 1 to format 2.
-fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+fn convert_format_1_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     convert_table(&mut transaction.open_table(ROSTER)?, convert_server)?;
     convert_table(&mut transaction.open_table(ATTEMPT_ENTRIES)?, convert_attempt_entry)?;
     convert_table(&mut transaction.open_table(STEPS)?, convert_step_record)?;
@@ -94,7 +98,7 @@ fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     for row in attempts.iter()? {
         let (attempt_id, value) = row?;
         let (host, text) = value.value();
-        if let Some(text) = converted(text, convert_attempt) {
+        if let Some(text) = converted_text(text, convert_attempt) {
             changed.push((attempt_id.value(), host.to_owned(), text));
         }
     }
@@ -115,7 +119,7 @@ fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
 
         let known = values.get(format!("credential.{host}").as_str())?;
         let version = known.and_then(|known| parsed(known.value()).get("version")?.as_i64()).unwrap_or(0);
-        if let Some(record) = converted(text.value(), |pending| pending_record(pending, version)) {
+        if let Some(record) = converted_text(text.value(), |pending| pending_record(pending, version)) {
             records.push((host.to_owned(), record));
         }
     }
@@ -127,9 +131,8 @@ fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Turns the value of an unconfirmed server into a record. `known` is the version of the one that it
-/// replaces, which the new version has to exceed.
-fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
+/// Turns the value of an unconfirmed server into a record. Its version has to exceed `replaced_version`.
+fn pending_record(pending: &mut Value, replaced_version: i64) -> Option<()> {
     let mut record = pending.get("credential")?.as_object()?.clone();
     // The old version number also serves as the time at which the change began.
     let started = record.get("version")?.as_i64()?;
@@ -147,7 +150,7 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
         "is_renewal": pending.get("is_renewal")?,
     });
     let added = json!({
-        "version": started.max(known).saturating_add(1),
+        "version": started.max(replaced_version).saturating_add(1),
         "phase": phase,
         "since": started,
         "seen": started,
@@ -194,7 +197,7 @@ fn convert_table<K: redb::Key + 'static>(
     let mut changed = Vec::new();
     for row in table.iter()? {
         let (key, text) = row?;
-        if let Some(text) = converted(text.value(), conversion) {
+        if let Some(text) = converted_text(text.value(), conversion) {
             changed.push((K::as_bytes(&key.value()).as_ref().to_vec(), text));
         }
     }
@@ -206,7 +209,7 @@ fn convert_table<K: redb::Key + 'static>(
 }
 
 /// The new text of a row; `None` if it stays as it is.
-fn converted(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> Option<String> {
+fn converted_text(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> Option<String> {
     let old: Value = serde_json::from_str(text).ok()?;
     let mut new = old.clone();
     conversion(&mut new)?;
@@ -224,14 +227,14 @@ fn drop_overtaken_attempts(transaction: &WriteTransaction) -> Result<(), redb::E
 
     // Find each host's latest attempt, whether finished or running.
     let mut latest = BTreeMap::new();
-    let mut note = |host: &str, attempt_id: u64| {
+    let mut note_attempt = |host: &str, attempt_id: u64| {
         let known = latest.entry(host.to_owned()).or_insert(attempt_id);
         *known = attempt_id.max(*known);
     };
     for row in transaction.open_table(ATTEMPTS)?.iter()? {
         let (attempt_id, value) = row?;
         let (host, _) = value.value();
-        note(host, attempt_id.value());
+        note_attempt(host, attempt_id.value());
     }
 
     let mut left_behind = Vec::new();
@@ -240,7 +243,7 @@ fn drop_overtaken_attempts(transaction: &WriteTransaction) -> Result<(), redb::E
         let (attempt_id, number) = key.value();
         let entry = parsed(text.value());
         let Some(host) = entry.get("host").and_then(Value::as_str) else { continue };
-        note(host, attempt_id);
+        note_attempt(host, attempt_id);
 
         // Only format 1 has the field `began`. A copy shows that the second release has tried to read the row.
         let is_copied = copies.get(("cycles", format!("{attempt_id} {number}").as_str()))?.is_some();
@@ -316,7 +319,7 @@ fn convert_server(row: &mut Value) -> Option<()> {
         // Only the last failure is known to have this cause.
         let at_ms = failure.get("at_ms")?.clone();
         failure.insert("since_ms".to_owned(), at_ms);
-        rename(failure.get_mut("cause"), &[UNDO]);
+        rename(failure.get_mut("cause"), &[UNDO_STEP_NAMES]);
     }
     Some(())
 }
@@ -338,7 +341,7 @@ fn convert_attempt_entry(row: &mut Value) -> Option<()> {
 
 fn convert_attempt(row: &mut Value) -> Option<()> {
     rename(Some(row.get_mut("ending")?), &[("already_serving", "serving"), ("taken_back", "undone")]);
-    rename(row.get_mut("cause"), &[UNDO]);
+    rename(row.get_mut("cause"), &[UNDO_STEP_NAMES]);
     rename_steps(row);
     Some(())
 }
@@ -350,17 +353,17 @@ fn convert_step_record(row: &mut Value) -> Option<()> {
         rename(Some(record.get_mut("t")?), &[("taking_back", "undoing")]);
         Some(())
     };
-    *record = converted(record.as_str()?, undoing)?.into();
+    *record = converted_text(record.as_str()?, undoing)?.into();
     Some(())
 }
 
 /// The old and the new name of the step that undoes provider steps, and of its cause.
-const UNDO: (&str, &str) = ("take_back", "undo");
+const UNDO_STEP_NAMES: (&str, &str) = ("take_back", "undo");
 
 fn rename_steps(row: &mut Value) {
     let Some(Value::Array(steps)) = row.get_mut("steps") else { return };
     for step in steps {
-        rename(step.get_mut("step"), &[UNDO]);
+        rename(step.get_mut("step"), &[UNDO_STEP_NAMES]);
     }
 }
 

@@ -4,7 +4,7 @@
 //! servers' records. All of them use a [`JournalHandle`].
 //!
 //! The state in memory is authoritative, and the file follows it. Only the methods that say so wait for the disk,
-//! such as [`JournalHandle::intend`], which precedes every request that changes a server. Facts, details (what a
+//! such as [`JournalHandle::record_intent`], which precedes every request that changes a server. Facts, details (what a
 //! server reported and was sent) and finished attempts are not kept in memory: `reader.rs` reads them from the
 //! file.
 //!
@@ -121,8 +121,8 @@ struct JournalState {
     generation: u64,
     /// Whether changes are queued for the disk. False without a state directory, and after a disk error. True again
     /// as soon as the actor begins a new file, so that the file misses no later change.
-    durable: bool,
-    /// The last write has failed, or there is no file. This is what `is_durable` reports. Unlike `durable`, it only
+    is_queueing: bool,
+    /// The last write has failed, or there is no file. This is what `is_durable` reports. Unlike `is_queueing`, it only
     /// changes back once a new file has been written.
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
@@ -161,14 +161,14 @@ impl JournalHandle {
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
         // Look at the file before a conversion changes it. Old releases don't remove the marker, so if one of them
         // has used the file since the marker was created, the marker is a leftover and means no new restore.
-        let found = origin::FoundFile {
+        let found = origin::FileBeforeOpening {
             stamp: origin::stamp(&path.join(FILE)),
-            has_outlived_marker: old_format.is_some() && origin::has_run_since_restore(path),
+            has_run_since_marker: old_format.is_some() && origin::has_run_since_restore(path),
         };
 
-        let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
+        let conversion_error = |source| StateDirError::Conversion { path: path.join(FILE), source };
         if let Some(old) = old_format {
-            migrate::convert(&directory, old, split).map_err(not_converted)?;
+            migrate::convert(&directory, old, split).map_err(conversion_error)?;
         }
         if directory.seal.is_none() {
             tracing::error!(
@@ -178,55 +178,48 @@ impl JournalHandle {
             );
         }
 
-        let (mut journal, file) = match read(&directory, limits, now_ms, split) {
+        let (mut journal, file) = match read_state(&directory, limits, now_ms, split) {
             Ok(found) => found,
             // `journal_format` could not tell the format above. The file is not damaged, so it must not be
             // set aside.
             Err(found @ StoreError::Format(format)) if format > FORMAT => {
                 return Err(StateDirError::Newer { path: path.join(FILE), found });
             }
-            Err(source @ StoreError::Format(_)) => return Err(not_converted(source)),
-            Err(error) => (after_damage(limits, now_ms), start_over(&directory, &error, now_ms)),
+            Err(source @ StoreError::Format(_)) => return Err(conversion_error(source)),
+            Err(error) => (journal_after_damage(limits, now_ms), start_over(&directory, &error, now_ms)),
         };
 
-        // Pauses if the marker declares a restore, or if the stamp differs from the stored one and no file `moved`
-        // declares the copy to be the latest state. Removes both files once the pause and the present stamp are
-        // saved.
         origin::pause_if_restored(&mut journal, path, &found, file.as_ref(), now_ms);
 
-        // A host is in doubt if a row that can't be read may say that it uses the results of its provider steps. Such
-        // a host is not continued, but marked as failed until an operator decides.
         let in_doubt = journal.hosts_in_doubt();
         // Attempts that were running when the last process ended are recorded as lost.
         let mut interrupted = journal.interrupt_attempts(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
         journal.fail_until_operator_decides(&in_doubt, now_ms);
-        // Drops the finished attempts that exceed the limits of the history.
         journal.expire(now_ms);
 
-        let restored = restored(&journal, interrupted, directory.seal.as_ref(), now_ms);
+        let restored = restored_state(&journal, interrupted, directory.seal.as_ref(), now_ms);
         Ok((Self::new(journal, Some(directory), file), restored))
     }
 
     /// With a `directory` but no `file`, the disk has failed at startup, and the actor keeps trying to write a new
     /// file.
     fn new(mut journal: Journal, directory: Option<StateDirectory>, file: Option<JournalFile>) -> Self {
-        let durable = file.is_some();
+        let has_file = file.is_some();
         let writes = journal.take_writes();
-        if durable {
-            // Frees the memory of the details and attempts that the file has.
-            journal.note_read(&writes);
+        if has_file {
+            journal.release_loaded_rows(&writes);
         }
-        let queue = if durable { writes } else { Vec::new() };
+        let queue = if has_file { writes } else { Vec::new() };
         let reader = match &directory {
-            Some(directory) if !durable => directory.last_reader(),
+            Some(directory) if !has_file => directory.open_latest_read_only(),
             _ => JournalReader::of(file.as_ref()),
         };
         let state = JournalState {
             journal,
             queue,
-            durable,
-            has_failed: !durable,
+            is_queueing: has_file,
+            has_failed: !has_file,
             file,
             reader,
             ..JournalState::default()
@@ -283,7 +276,7 @@ impl JournalHandle {
         change(&mut state.journal);
 
         let writes = state.journal.take_writes();
-        if state.durable {
+        if state.is_queueing {
             state.queue.extend(writes);
             self.publish_room(&state);
         }
@@ -294,17 +287,23 @@ impl JournalHandle {
     ///
     /// Waits, without a time limit, until the entry is on disk or the write has failed. The caller isn't told which,
     /// because provisioning continues from memory after a disk error.
-    pub async fn intend(&self, host: &Identity, attempt_id: u64, intent: Intent, secret: Option<&str>) {
+    pub async fn record_intent(
+        &self,
+        host: &Identity,
+        attempt_id: u64,
+        intent: Intent,
+        secret: Option<&str>,
+    ) {
         let material = match (self.seal(), secret) {
             (Some(seal), Some(secret)) => seal.close(host.as_str(), secret),
             _ => None,
         };
-        self.commit(|journal| journal.intend(attempt_id, intent, material)).await;
+        self.commit(|journal| journal.record_intent(attempt_id, intent, material)).await;
     }
 
     /// Records a provider step, before or after its execution. Secrets are encrypted before they are written.
     ///
-    /// Waits like `intend`: until the entry is on disk or the write has failed, without telling which.
+    /// Waits like `record_intent`: until the entry is on disk or the write has failed, without telling which.
     pub(crate) async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
         let text = encode_record(record, host.as_str(), self.seal());
         self.commit(|journal| journal.add_step(host.clone(), text)).await;
@@ -357,7 +356,7 @@ impl JournalHandle {
     /// the memory.
     pub(crate) fn put_binary(&self, key: String, bytes: Arc<[u8]>) {
         if self.directory.is_some() {
-            self.change(|journal| journal.share_value(key, Some(StoredValue::Binary(bytes))));
+            self.change(|journal| journal.set_stored_value(key, Some(StoredValue::Binary(bytes))));
         }
     }
 
@@ -408,8 +407,8 @@ impl JournalHandle {
     /// The rest of each key that starts with `prefix`.
     pub(crate) fn keys(&self, prefix: &str) -> Vec<String> {
         let values = &self.lock().journal.values;
-        let later = values.range(prefix.to_owned()..);
-        later.map_while(|(key, _)| key.strip_prefix(prefix)).map(str::to_owned).collect()
+        let from_prefix = values.range(prefix.to_owned()..);
+        from_prefix.map_while(|(key, _)| key.strip_prefix(prefix)).map(str::to_owned).collect()
     }
 
     /// The changes that wait for the disk.
@@ -492,7 +491,7 @@ impl JournalHandle {
 
 /// Returns the saved state and its open file. There is no file if the disk is full, or if a file that was set aside
 /// can't be replaced yet.
-fn read(
+fn read_state(
     directory: &StateDirectory,
     limits: HistoryLimits,
     now_ms: i64,
@@ -502,7 +501,7 @@ fn read(
     if let Some(outdated) = directory.read_set_aside(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
-        let file = directory.rewrite(&journal.all(), &directory.last_reader()).ok();
+        let file = directory.rewrite(&journal.all_rows(), &directory.open_latest_read_only()).ok();
         return Ok((journal, file));
     }
 
@@ -519,13 +518,13 @@ fn read(
         opened => opened?,
     };
 
-    let mut journal = if is_lost { after_damage(limits, now_ms) } else { Journal::new(limits) };
+    let mut journal = if is_lost { journal_after_damage(limits, now_ms) } else { Journal::new(limits) };
     file.read(&mut journal)?;
     Ok((journal, Some(file)))
 }
 
 /// The empty journal that replaces a damaged one.
-fn after_damage(limits: HistoryLimits, now_ms: i64) -> Journal {
+fn journal_after_damage(limits: HistoryLimits, now_ms: i64) -> Journal {
     let mut journal = Journal::new(limits);
     journal.set_value(origin::DAMAGED_AT.to_owned(), Some(now_ms.to_string()));
     journal
@@ -547,18 +546,18 @@ fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
 
 /// Sets an unusable file aside and creates an empty one. Returns `None` if that fails too; it is then retried later.
 fn start_over(directory: &StateDirectory, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
-    let kept = directory.set_aside(now_ms);
+    let old_file_note = directory.set_aside(now_ms);
     tracing::error!(
-        "the journal in {} cannot be used: {}; {kept}; servers will be discovered again, and an earlier \
+        "the journal in {} cannot be used: {}; {old_file_note}; servers will be discovered again, and an earlier \
          pause is lost",
         directory.path.display(),
         chain(error)
     );
 
-    let refused = |error: &StoreError| {
+    let log_failure = |error: &StoreError| {
         tracing::error!("could not create a new journal: {}; the state is kept in memory only", chain(error));
     };
-    directory.open().inspect_err(refused).ok()
+    directory.open().inspect_err(log_failure).ok()
 }
 
 /// A host whose saved state can't be read. The host is marked as failed, so that an operator sees it.
@@ -568,7 +567,7 @@ fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServ
 }
 
 /// Collects what is needed to continue with each host after a start, with its secrets decrypted.
-fn restored(
+fn restored_state(
     journal: &Journal,
     mut interrupted: BTreeMap<Identity, InterruptedAttempt>,
     seal: Option<&Seal>,

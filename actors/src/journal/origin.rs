@@ -19,18 +19,17 @@ use crate::model::PausedBy;
 
 const RESTORED_FILE: &str = "restored";
 pub const MOVED_FILE: &str = "moved";
-/// Who has ordered the pauses that begin here.
-const OWN_NAME: &str = "quartermaster";
+const PAUSED_BY: &str = "quartermaster";
 
-/// Keys among the journal's values. The times are Unix milliseconds.
-const STAMP: &str = "origin.file";
+/// This and the following are keys among the journal's values. The times are Unix milliseconds.
+const STAMP_KEY: &str = "origin.file";
 /// When a restore or a copy was last detected.
 pub(super) const RESTORED_AT: &str = "origin.restored";
 /// When the state was last recovered from a file that lacks the changes after a disk error.
 pub(super) const OUTDATED_AT: &str = "origin.outdated";
 /// When a damaged journal was replaced by an empty one. Deleted when the instance has decided whether to pause.
 pub(super) const DAMAGED_AT: &str = "origin.damaged";
-/// The start of the pause after that, in Unix seconds.
+/// The start of the pause for a damaged journal, in Unix seconds.
 const DAMAGE_PAUSE: &str = "origin.damage_pause";
 
 impl JournalHandle {
@@ -47,7 +46,7 @@ impl JournalHandle {
                     .to_owned();
                 let since = at_ms / 1000;
                 journal.set_value(DAMAGE_PAUSE.to_owned(), Some(since.to_string()));
-                journal.pause(Some(PausedBy { who: OWN_NAME.to_owned(), why, since, automatic: false }));
+                journal.pause(Some(PausedBy { who: PAUSED_BY.to_owned(), why, since, automatic: false }));
             }
         });
     }
@@ -55,7 +54,7 @@ impl JournalHandle {
     /// Whether the present pause is the one that [`Self::pause_if_damaged`] has begun.
     pub(crate) fn is_paused_for_damage(&self) -> bool {
         let since = self.values::<i64>(DAMAGE_PAUSE).pop().map(|(_, since)| since);
-        self.paused().is_some_and(|pause| pause.who == OWN_NAME && Some(pause.since) == since)
+        self.paused().is_some_and(|pause| pause.who == PAUSED_BY && Some(pause.since) == since)
     }
 }
 
@@ -73,48 +72,48 @@ pub(super) fn stamp(path: &Path) -> Option<String> {
 
 /// The change that stores the stamp of a new file at this path, so that the file is not taken for a copy.
 pub(super) fn stamp_change(path: &Path) -> RowChange {
-    RowChange::Value { key: STAMP.to_owned(), text: stamp(path).map(Into::into) }
+    RowChange::Value { key: STAMP_KEY.to_owned(), text: stamp(path).map(Into::into) }
 }
 
 /// Whether an instance has used the journal although the file `restored` was there already. Releases before
 /// 0.4.0 neither read nor remove that file.
 pub(super) fn has_run_since_restore(directory: &Path) -> bool {
-    let compare = || -> std::io::Result<bool> {
-        let marked = directory.join(RESTORED_FILE).metadata()?.modified()?;
+    let compare_times = || -> std::io::Result<bool> {
+        let marked_at = directory.join(RESTORED_FILE).metadata()?.modified()?;
         let journal = directory.join(FILE).metadata()?;
-        let written = journal.modified()?;
+        let written_at = journal.modified()?;
 
         // A backup that was copied in after the marker was created is newer than the marker too, without having been
         // used.
-        let was_copied_later = journal.created().is_ok_and(|born| marked <= born && born <= written);
-        Ok(marked < written && !was_copied_later)
+        let was_copied_later = journal.created().is_ok_and(|born| marked_at <= born && born <= written_at);
+        Ok(marked_at < written_at && !was_copied_later)
     };
-    compare().unwrap_or(false)
+    compare_times().unwrap_or(false)
 }
 
 /// What was true of the journal's file before it was opened.
-pub(super) struct FoundFile {
+pub(super) struct FileBeforeOpening {
     pub stamp: Option<String>,
     /// The file has an earlier format, and [`has_run_since_restore`] is true.
-    pub has_outlived_marker: bool,
+    pub has_run_since_marker: bool,
 }
 
 /// Pauses provisioning if the journal was restored or copied, and notes when. Also stores the current stamp.
 pub(super) fn pause_if_restored(
     journal: &mut Journal,
     directory: &Path,
-    found: &FoundFile,
+    found: &FileBeforeOpening,
     file: Option<&JournalFile>,
     now_ms: i64,
 ) {
     let markers = [RESTORED_FILE, MOVED_FILE].map(|name| directory.join(name));
     let [is_marked_restored, is_moved] = markers.each_ref().map(|marker| marker.exists());
-    let stored = journal.values.get(STAMP).and_then(StoredValue::text);
+    let stored = journal.values.get(STAMP_KEY).and_then(StoredValue::text);
     let is_copy =
         stored.as_ref().zip(found.stamp.as_deref()).is_some_and(|(stored, found)| &**stored != found);
     // Each release that writes a stamp also removes the marker. So only a journal without a stamp can have a marker
     // that is left over from an earlier restore.
-    let is_leftover = stored.is_none() && found.has_outlived_marker;
+    let is_leftover = stored.is_none() && found.has_run_since_marker;
 
     if (is_marked_restored && !is_leftover) || (is_copy && !is_moved) {
         tracing::warn!(
@@ -127,7 +126,7 @@ pub(super) fn pause_if_restored(
             let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
                 .to_owned();
             journal.pause(Some(PausedBy {
-                who: OWN_NAME.to_owned(),
+                who: PAUSED_BY.to_owned(),
                 why,
                 since: now_ms / 1000,
                 // Like an operator's pause. `automatic` is for the pause after too many servers did not come back.
@@ -135,7 +134,7 @@ pub(super) fn pause_if_restored(
             }));
         }
     }
-    journal.set_value(STAMP.to_owned(), stamp(&directory.join(FILE)));
+    journal.set_value(STAMP_KEY.to_owned(), stamp(&directory.join(FILE)));
 
     // Remove the markers only after the pause and the new stamp are on disk.
     let is_saved = file.is_some_and(|file| file.write(&journal.writes).is_ok());

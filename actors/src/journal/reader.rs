@@ -5,9 +5,7 @@
 //! If the file has to be replaced, details and attempts are loaded into memory again, because their total size is
 //! limited. Facts are copied from file to file (`facts.rs`).
 //!
-//! `Journal` is the state in memory. Its `history` has the finished attempts by their number, and its `values` include
-//! the *details*: what each server has reported and was sent. To *release* such a row is to drop its text and keep only
-//! a note that the file has it, which for a value is `StoredValue::OnDisk`.
+//! To *release* a row is to drop its text, and to keep only a note that the file has it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -76,7 +74,7 @@ impl JournalReader {
 impl Journal {
     /// Frees the memory of the rows that `writes` have just put on disk. A row that has changed again in the meantime
     /// stays in memory, because the file lacks its latest version.
-    pub(super) fn note_written(&mut self, writes: &[RowChange]) {
+    pub(super) fn release_written_rows(&mut self, writes: &[RowChange]) {
         for write in writes {
             match write {
                 RowChange::Facts { host, sealed } if self.unwritten_facts.get(host) == Some(sealed) => {
@@ -90,7 +88,7 @@ impl Journal {
                     }
                 }
                 RowChange::Attempt { attempt_id, text, .. }
-                    if self.history.stored(*attempt_id) == Some(text) =>
+                    if self.history.json_in_memory(*attempt_id) == Some(text) =>
                 {
                     self.history.release(*attempt_id);
                 }
@@ -101,15 +99,15 @@ impl Journal {
 
     /// Frees the memory of the attempts and details that were loaded from the file at startup. `unwritten` are the
     /// changes made since loading, whose attempts must stay in memory because the file lacks them.
-    pub(super) fn note_read(&mut self, unwritten: &[RowChange]) {
+    pub(super) fn release_loaded_rows(&mut self, unwritten: &[RowChange]) {
         let new_attempts = unwritten.iter().filter_map(|write| match write {
             RowChange::Attempt { attempt_id, .. } => Some(*attempt_id),
             _ => None,
         });
         let new_attempts: HashSet<_> = new_attempts.collect();
 
-        let read: Vec<_> = self.history.all().map(|(attempt_id, ..)| attempt_id).collect();
-        for attempt_id in read.into_iter().filter(|attempt_id| !new_attempts.contains(attempt_id)) {
+        let loaded_ids: Vec<_> = self.history.all_in_memory().map(|(attempt_id, ..)| attempt_id).collect();
+        for attempt_id in loaded_ids.into_iter().filter(|attempt_id| !new_attempts.contains(attempt_id)) {
             self.history.release(attempt_id);
         }
         for (key, value) in &mut self.values {
@@ -138,7 +136,7 @@ impl JournalHandle {
         let reader = self.lock().reader.clone();
         let reader = match (reader, &self.directory) {
             // Open the journal, or else the last file that was set aside, for this one read.
-            (JournalReader::Closed, Some(directory)) => directory.last_reader(),
+            (JournalReader::Closed, Some(directory)) => directory.open_latest_read_only(),
             (reader, _) => reader,
         };
 

@@ -79,11 +79,11 @@ struct StoredRecord {
 
 /// Encodes a record. Without an encryption key, its secrets are omitted.
 pub(super) fn encode_record(record: &LedgerRecord, host: &str, seal: Option<&Seal>) -> String {
-    // `open` is the JSON of the record without its secrets, and is stored unencrypted.
-    let (open, secret) = record.split();
+    let (without_secrets, secret) = record.split();
     let sealed = secret.zip(seal).and_then(|(secret, seal)| seal.close(host, &secret));
 
-    let stored = StoredRecord { record: open, sealed: sealed.map(|sealed| STANDARD_NO_PAD.encode(sealed)) };
+    let stored =
+        StoredRecord { record: without_secrets, sealed: sealed.map(|sealed| STANDARD_NO_PAD.encode(sealed)) };
     // The type contains only two strings, so this can't fail.
     serde_json::to_string(&stored).unwrap_or_default()
 }
@@ -117,7 +117,7 @@ pub(super) fn decode_ledger<'r>(
 }
 
 /// Decodes a record without its secrets; `None` if it can't be read.
-pub(super) fn public_part(text: &str) -> Option<LedgerRecord> {
+pub(super) fn decode_without_secrets(text: &str) -> Option<LedgerRecord> {
     // Without a key nothing is decrypted, so the host's name doesn't matter.
     decode(&serde_json::from_str(text).ok()?, "", None)
 }
@@ -194,7 +194,10 @@ mod tests {
         }
         let expected: Vec<_> = (0..12).map(|number| number.to_string()).collect();
         assert!(again.steps[&host()].values().eq(&expected));
-        assert_eq!(journal.all().iter().filter(|write| matches!(write, RowChange::Step { .. })).count(), 12);
+        assert_eq!(
+            journal.all_rows().iter().filter(|write| matches!(write, RowChange::Step { .. })).count(),
+            12
+        );
         journal.drop_steps(&host());
         assert_eq!(journal.take_writes(), [RowChange::DropSteps { host: host(), entries: 12 }]);
         assert!(journal.steps.is_empty());

@@ -26,13 +26,13 @@ pub(super) const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
 const NEW_FILE: &str = "journal.redb.new";
 /// Prefix of the name of a renamed, unusable journal. The time follows.
-const ASIDE: &str = "journal.redb.aside-";
+const ASIDE_PREFIX: &str = "journal.redb.aside-";
 /// Locked by the instance that uses the directory.
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 /// The key that encrypts secrets in the journal.
-const KEY: &str = "journal.key";
+const KEY_FILE: &str = "journal.key";
 /// Maximum number of unusable journals to keep. The oldest ones are deleted.
-const MAX_ASIDE: usize = 5;
+const MAX_FILES_ASIDE: usize = 5;
 
 /// Why the state directory can't be used. The daemon does not start in this case.
 #[derive(Debug, thiserror::Error)]
@@ -95,33 +95,33 @@ pub(super) struct StateDirectory {
 impl StateDirectory {
     /// Creates the directory if it is missing, and locks it.
     pub(super) fn acquire(path: &Path) -> Result<Self, StateDirError> {
-        let unusable = |path: &Path| {
+        let unusable_error = |path: &Path| {
             let path = path.to_owned();
             |source| StateDirError::Unusable { path, source }
         };
         if !path.is_dir() {
-            durable::create_private_folder(path).map_err(unusable(path))?;
+            durable::create_private_folder(path).map_err(unusable_error(path))?;
         }
 
-        let lock_path = path.join(LOCK);
-        let lock = match private().create(true).truncate(false).open(&lock_path) {
+        let lock_path = path.join(LOCK_FILE);
+        let lock = match private_file_options().create(true).truncate(false).open(&lock_path) {
             Ok(lock) => Some(lock),
             // Start even if the disk is full.
             Err(source) if is_full(&source) => None,
-            Err(source) => return Err(unusable(&lock_path)(source)),
+            Err(source) => return Err(unusable_error(&lock_path)(source)),
         };
         match lock.as_ref().map(File::try_lock) {
             None | Some(Ok(())) => {}
             Some(Err(TryLockError::WouldBlock)) => {
                 return Err(StateDirError::Taken { path: path.to_owned() });
             }
-            Some(Err(TryLockError::Error(source))) => return Err(unusable(&lock_path)(source)),
+            Some(Err(TryLockError::Error(source))) => return Err(unusable_error(&lock_path)(source)),
         }
 
-        let seal = match read_key(&path.join(KEY)) {
+        let seal = match read_key(&path.join(KEY_FILE)) {
             Ok(seal) => seal,
             Err(source) if is_full(&source) => None,
-            Err(source) => return Err(unusable(&path.join(KEY))(source)),
+            Err(source) => return Err(unusable_error(&path.join(KEY_FILE))(source)),
         };
 
         Ok(Self { path: path.to_owned(), seal, _lock: lock })
@@ -130,7 +130,7 @@ impl StateDirectory {
     /// Opens the journal, or creates it if it is missing.
     pub(super) fn open(&self) -> Result<JournalFile, StoreError> {
         let path = self.path.join(FILE);
-        let file = private().create(true).truncate(false).open(&path).map_err(StoreError::Io)?;
+        let file = private_file_options().create(true).truncate(false).open(&path).map_err(StoreError::Io)?;
 
         // A file restored from a backup may be readable by others.
         if file.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0) {
@@ -175,43 +175,45 @@ impl StateDirectory {
     /// Lets `fill` write an empty file, which then replaces the journal.
     fn replace<T>(&self, fill: impl FnOnce(File, &Path) -> Result<T, StoreError>) -> Result<T, StoreError> {
         let new = self.path.join(NEW_FILE);
-        let made =
-            private().create(true).truncate(true).open(&new).map_err(StoreError::Io).and_then(|file| {
-                let filled = fill(file, &new)?;
-                durable::rename(&new, &self.path.join(FILE)).map_err(StoreError::Io)?;
-                Ok(filled)
-            });
-        if made.is_err() {
+        let result =
+            private_file_options().create(true).truncate(true).open(&new).map_err(StoreError::Io).and_then(
+                |file| {
+                    let filled = fill(file, &new)?;
+                    durable::rename(&new, &self.path.join(FILE)).map_err(StoreError::Io)?;
+                    Ok(filled)
+                },
+            );
+        if result.is_err() {
             // Free the disk space.
             drop(std::fs::remove_file(&new));
         }
-        made
+        result
     }
 
     /// Renames the journal so that a new one can be created. Returns a text for the log that says what happened to
     /// the file.
     pub(super) fn set_aside(&self, now_ms: i64) -> String {
-        match self.rename(now_ms) {
+        match self.rename_aside(now_ms) {
             Ok(Some(aside)) => format!("the old file is kept as {}", aside.display()),
             Ok(None) => "there is no old file".to_owned(),
-            Err(refused) => format!("the old file could not be renamed: {refused}"),
+            Err(error) => format!("the old file could not be renamed: {error}"),
         }
     }
 
     /// Renames the journal. Returns its new name, or `None` if there is no journal. Deletes the oldest
     /// renamed ones.
-    pub(super) fn rename(&self, now_ms: i64) -> io::Result<Option<PathBuf>> {
+    pub(super) fn rename_aside(&self, now_ms: i64) -> io::Result<Option<PathBuf>> {
         let file = self.path.join(FILE);
         if !file.exists() {
             return Ok(None);
         }
 
-        let aside = self.path.join(format!("{ASIDE}{}", file_name_time(now_ms)));
+        let aside = self.path.join(format!("{ASIDE_PREFIX}{}", file_name_time(now_ms)));
         durable::rename(&file, &aside)?;
 
         let kept = self.files_aside()?;
-        let too_many = kept.len().saturating_sub(MAX_ASIDE);
-        for oldest in kept.into_iter().take(too_many) {
+        let surplus = kept.len().saturating_sub(MAX_FILES_ASIDE);
+        for oldest in kept.into_iter().take(surplus) {
             std::fs::remove_file(oldest)?;
         }
         Ok(Some(aside))
@@ -220,8 +222,8 @@ impl StateDirectory {
     /// The files that were set aside, oldest first.
     fn files_aside(&self) -> io::Result<Vec<PathBuf>> {
         let entries = std::fs::read_dir(&self.path)?.flatten();
-        let aside =
-            entries.filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(ASIDE)));
+        let aside = entries
+            .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(ASIDE_PREFIX)));
         let mut files: Vec<_> = aside.map(|entry| entry.path()).collect();
         files.sort();
         Ok(files)
@@ -236,7 +238,7 @@ impl StateDirectory {
     }
 
     /// Opens the journal, or else the last file that was set aside, only for reading.
-    pub(super) fn last_reader(&self) -> JournalReader {
+    pub(super) fn open_latest_read_only(&self) -> JournalReader {
         let journal = Some(self.path.join(FILE)).filter(|file| file.exists());
         let last = journal.or_else(|| self.files_aside().ok()?.pop());
         JournalReader::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
@@ -275,7 +277,7 @@ pub fn examine(path: &Path) -> Result<(), StateDirError> {
     }
 
     check_access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)?;
-    for name in [LOCK, KEY, FILE] {
+    for name in [LOCK_FILE, KEY_FILE, FILE] {
         let file = path.join(name);
         if file.exists() {
             check_access(&file, Access::READ_OK | Access::WRITE_OK)?;
@@ -287,12 +289,12 @@ pub fn examine(path: &Path) -> Result<(), StateDirError> {
 
 /// True if an instance is using this directory.
 pub fn is_in_use(path: &Path) -> bool {
-    File::open(path.join(LOCK))
+    File::open(path.join(LOCK_FILE))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Options for a file that only its owner can access.
-fn private() -> OpenOptions {
+fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options
@@ -309,7 +311,7 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 /// Reads a key file. Creates a new key if the file is missing or invalid; `None` if the system provides no
 /// random bytes.
 pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
-    let mut file = private().create(true).truncate(false).open(path)?;
+    let mut file = private_file_options().create(true).truncate(false).open(path)?;
     // Another process may be creating the key.
     file.lock()?;
 
@@ -332,7 +334,7 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 
 /// The key in this state directory, if it has one that we may read.
 pub(crate) fn existing_key(directory: &Path) -> Option<Seal> {
-    Seal::new(&quartermaster_common::file::read_bytes(directory.join(KEY), KEY_BYTES as u64).ok()?)
+    Seal::new(&quartermaster_common::file::read_bytes(directory.join(KEY_FILE), KEY_BYTES as u64).ok()?)
 }
 
 /// Formats a UTC time for a file name. The names sort by time.

@@ -17,14 +17,14 @@ use redb::{
 };
 
 use super::journal::{Journal, RowChange};
-use super::secrets::public_part;
+use super::secrets::decode_without_secrets;
 
 /// Version of the file format, stored in the table `meta`. The entry also identifies the file as a journal.
 pub(super) const FORMAT: u64 = 7;
 /// Size of the database's page cache, in bytes. A small one is enough, because rows are rarely read twice.
 const CACHE_BYTES: usize = 1 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.
-const COMPACT_FROM: u64 = 16 << 20;
+const COMPACT_FROM_BYTES: u64 = 16 << 20;
 
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// The entries of running attempts, by attempt number and position.
@@ -88,14 +88,14 @@ impl JournalFile {
         open_database(|builder| {
             let database = builder.create(path)?;
             match format_of(&database)? {
-                None | Some(FORMAT) => Self::with(database).map(Ok),
+                None | Some(FORMAT) => Self::from_database(database).map(Ok),
                 Some(other) => Ok(Err(StoreError::Format(other))),
             }
         })?
     }
 
     /// Creates the tables in a new database. Returns an error if an existing one is not a journal.
-    pub(super) fn with(mut database: Database) -> Result<Self, redb::Error> {
+    pub(super) fn from_database(mut database: Database) -> Result<Self, redb::Error> {
         if format_of(&database)?.is_none() {
             let transaction = database.begin_write()?;
             transaction.open_table(META)?.insert("format", FORMAT)?;
@@ -106,14 +106,14 @@ impl JournalFile {
             transaction.open_table(PAUSE)?;
             transaction.open_table(STEPS)?;
             transaction.commit()?;
-        } else if Self::allocated(&database)? >= COMPACT_FROM {
+        } else if Self::allocated_bytes(&database)? >= COMPACT_FROM_BYTES {
             database.compact(CompactionMode::Balanced)?;
         }
         Ok(Self { database: Arc::new(database) })
     }
 
     /// The size of the pages that are in use, in bytes.
-    fn allocated(database: &Database) -> Result<u64, redb::Error> {
+    fn allocated_bytes(database: &Database) -> Result<u64, redb::Error> {
         let transaction = database.begin_write()?;
         let stats = transaction.stats()?;
         transaction.abort()?;
@@ -126,7 +126,6 @@ impl JournalFile {
         let transaction = self.database.begin_read()?;
         let mut unreadable = Vec::new();
         let restore = |table: &str, key: String, text: &str, write: Result<RowChange, String>| {
-            // `restore` loads the row into memory, and fails if its JSON can't be parsed.
             if let Err(why) = write.and_then(|write| journal.restore(write)) {
                 tracing::error!(
                     table,
@@ -159,7 +158,8 @@ impl JournalFile {
             let (key, value) = row?;
             let attempt_id = key.value();
             let (host, text) = value.value();
-            let write = name(host).map(|host| RowChange::Attempt { attempt_id, host, text: text.to_owned() });
+            let write =
+                parse_host(host).map(|host| RowChange::Attempt { attempt_id, host, text: text.to_owned() });
             restore("attempts", format!("{attempt_id} {host}"), text, write);
         }
 
@@ -167,7 +167,7 @@ impl JournalFile {
             let (key, value) = row?;
             let host = key.value();
             let text = value.value();
-            let write = name(host).map(|host| RowChange::Server { host, text: Some(text.to_owned()) });
+            let write = parse_host(host).map(|host| RowChange::Server { host, text: Some(text.to_owned()) });
             restore("roster", host.to_owned(), text, write);
         }
 
@@ -182,8 +182,8 @@ impl JournalFile {
         for row in transaction.open_table(MATERIALS)?.iter()? {
             let (key, value) = row?;
             let host = key.value();
-            let write =
-                name(host).map(|host| RowChange::Material { host, sealed: Some(value.value().to_vec()) });
+            let write = parse_host(host)
+                .map(|host| RowChange::Material { host, sealed: Some(value.value().to_vec()) });
             // The text to keep is empty, because the row is binary.
             restore("materials", host.to_owned(), "", write);
         }
@@ -192,13 +192,12 @@ impl JournalFile {
             let (key, value) = row?;
             let (host, number) = key.value();
             let text = value.value();
-            let write = name(host).map(|host| RowChange::Step { host, number, text: text.to_owned() });
+            let write = parse_host(host).map(|host| RowChange::Step { host, number, text: text.to_owned() });
             restore("steps", format!("{host} {number}"), text, write);
 
             // The journal accepts any text as a step, so that a damaged step keeps its position and counts as unknown.
             // The call above therefore can't fail for the text, and this second call logs the row and keeps a copy.
-            // `public_part` parses the record without decrypting its secrets.
-            if public_part(text).is_none() {
+            if decode_without_secrets(text).is_none() {
                 let why = "the row is not a valid record of a provider step".to_owned();
                 restore("steps", format!("{host} {number}"), text, Err(why));
             }
@@ -209,7 +208,7 @@ impl JournalFile {
             restore("pause", String::new(), text, Ok(RowChange::Pause(Some(text.to_owned()))));
         }
 
-        // `with` doesn't create `VALUES` and `UNREADABLE`, so they only exist after the first call of `write`.
+        // `from_database` doesn't create `VALUES` and `UNREADABLE`, so they only exist after the first call of `write`.
         if transaction.list_tables()?.any(|table| table.name() == VALUES.name()) {
             for row in transaction.open_table(VALUES)?.iter()? {
                 let (key, text) = row?;
@@ -255,13 +254,17 @@ impl JournalFile {
                             open_attempts.remove((*attempt_id, number))?;
                         }
                     }
-                    RowChange::Server { host, text } => set(&mut roster, &host.as_str(), text.as_deref())?,
+                    RowChange::Server { host, text } => {
+                        insert_or_remove(&mut roster, &host.as_str(), text.as_deref())?
+                    }
                     RowChange::Attempt { attempt_id, host, text } => {
                         attempts.insert(attempt_id, (host.as_str(), text.as_str()))?;
                     }
-                    RowChange::DropAttempt { attempt_id } => set(&mut attempts, attempt_id, None)?,
+                    RowChange::DropAttempt { attempt_id } => {
+                        insert_or_remove(&mut attempts, attempt_id, None)?
+                    }
                     RowChange::Material { host, sealed } => {
-                        set(&mut materials, &host.as_str(), sealed.as_deref())?;
+                        insert_or_remove(&mut materials, &host.as_str(), sealed.as_deref())?;
                     }
                     RowChange::Step { host, number, text } => {
                         steps.insert((host.as_str(), *number), text.as_str())?;
@@ -271,9 +274,13 @@ impl JournalFile {
                             steps.remove((host.as_str(), number))?;
                         }
                     }
-                    RowChange::Value { key, text } => set(&mut values, &key.as_str(), text.as_deref())?,
-                    RowChange::Facts { host, sealed } => set(&mut facts, &host.as_str(), sealed.as_deref())?,
-                    RowChange::Pause(text) => set(&mut pauses, &(), text.as_deref())?,
+                    RowChange::Value { key, text } => {
+                        insert_or_remove(&mut values, &key.as_str(), text.as_deref())?
+                    }
+                    RowChange::Facts { host, sealed } => {
+                        insert_or_remove(&mut facts, &host.as_str(), sealed.as_deref())?
+                    }
+                    RowChange::Pause(text) => insert_or_remove(&mut pauses, &(), text.as_deref())?,
                     RowChange::Unreadable { table, key, text } => {
                         unreadable.insert((table.as_str(), key.as_str()), text.as_str())?;
                     }
@@ -286,12 +293,12 @@ impl JournalFile {
     }
 }
 
-fn name(text: &str) -> Result<Identity, String> {
+fn parse_host(text: &str) -> Result<Identity, String> {
     Identity::parse(text).map_err(|error| format!("invalid server name: {error}"))
 }
 
 /// Writes a row, or deletes it if there is no value.
-fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
+fn insert_or_remove<K: redb::Key + 'static, V: redb::Value + 'static>(
     table: &mut redb::Table<'_, K, V>,
     key: &K::SelfType<'_>,
     value: Option<V::SelfType<'_>>,

@@ -1,15 +1,11 @@
 //! Handles rows of the journal that can't be read. `JournalHandle::open` runs this at startup, so that nothing acts on
 //! data that could not be read.
 //!
-//! A copy of each unreadable row is kept permanently. If the row's server has provider steps, it is *in doubt*: the
-//! row may say that the server uses their results, such as a DNS record. Unless the server is saved as in service, it
-//! is therefore marked as failed, and its steps are not undone until an operator decides. Rows of finished attempts
-//! are only history, and put no server in doubt.
-//!
-//! `Journal::unreadable` lists these rows, each as the `RowChange` that would write it: `Server` is a server's saved
-//! state, and `Entry` is one entry of a running attempt. `Journal::open_attempts` has the readable running attempts by number,
-//! and `Journal::steps` has the records of each server's ledger. At startup, the *running* attempts are those that the
-//! previous process left unfinished.
+//! A copy of each unreadable row is kept permanently. If the row's server has provider steps, it is *in doubt*: the row
+//! may say that the server uses their results, such as a DNS record. Unless the server is saved as in service, it is
+//! therefore marked as failed, and its steps are not undone until an operator decides. Rows of finished attempts are
+//! only history, and put no server in doubt. At startup, the *running* attempts are those that the previous process
+//! left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,18 +14,18 @@ use quartermaster_providers::steps::LedgerRecord;
 
 use super::entry::{AttemptFailure, SavedServer, SavedState, ServerHistory};
 use super::journal::{Journal, RowChange};
-use super::secrets::public_part;
+use super::secrets::decode_without_secrets;
 use crate::model::reason::FailureReason;
 
 /// The cause of failure of a server whose provider steps wait for an operator because of an unreadable row.
 pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 
-/// The saved state of a server that has failed with [`UNREADABLE_CAUSE`]. Keeps the history of `known`.
-pub(super) fn server_awaiting_operator(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
+/// The saved state of a server that has failed with [`UNREADABLE_CAUSE`]. Keeps the history of `saved`.
+pub(super) fn server_awaiting_operator(saved: Option<&SavedServer>, now_ms: i64) -> SavedServer {
     let error = "a journal record that may belong to this server cannot be read, so its provider steps are not \
         undone; check the server, then run `retry` to undo the steps, or `forget` to keep them";
 
-    let mut history = known.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
+    let mut history = saved.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
     history.failures = history.failures.max(1);
     history.failing_since.get_or_insert(now_ms);
     let failure =
@@ -43,17 +39,17 @@ impl Journal {
     /// Keeps a copy of a row. Returns the change to write, unless there is such a copy already. A copy never
     /// replaces another: a different text for the same row is stored as `key (2)`, `key (3)` and so on.
     pub(super) fn keep_copy(&mut self, table: &str, key: &str, text: &str) -> Option<RowChange> {
-        let mut place = (table.to_owned(), key.to_owned());
+        let mut copy_key = (table.to_owned(), key.to_owned());
         for number in 2_u64.. {
-            match self.copies.get(&place) {
+            match self.copies.get(&copy_key) {
                 Some(copy) if copy == text => return None,
-                Some(_) => place.1 = format!("{key} ({number})"),
+                Some(_) => copy_key.1 = format!("{key} ({number})"),
                 None => break,
             }
         }
 
-        self.copies.insert(place.clone(), text.to_owned());
-        let (table, key) = place;
+        self.copies.insert(copy_key.clone(), text.to_owned());
+        let (table, key) = copy_key;
         Some(RowChange::Unreadable { table, key, text: text.to_owned() })
     }
 
@@ -63,20 +59,20 @@ impl Journal {
     /// A host is in doubt if an unreadable row names it, if an unreadable attempt names no host and could be its own,
     /// or if a record of its ledger can't be read.
     pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
-        let mut named = BTreeSet::new();
+        let mut named_hosts = BTreeSet::new();
         // The host of each attempt with an unreadable entry, if it is known.
         let mut open_attempts: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
         for row in &self.unreadable {
             match row {
                 RowChange::Server { host, .. } => {
-                    named.insert(host.clone());
+                    named_hosts.insert(host.clone());
                 }
                 RowChange::Entry { attempt_id, text, .. } => {
                     let host = open_attempts.entry(*attempt_id).or_default();
                     if host.is_none() {
                         *host = match self.open_attempts.get(attempt_id) {
                             Some(open) => Some(open.host.clone()),
-                            None => host_in(text),
+                            None => host_of_attempt_entry(text),
                         };
                     }
                 }
@@ -85,7 +81,7 @@ impl Journal {
         }
 
         let has_unnamed = open_attempts.values().any(Option::is_none);
-        named.extend(open_attempts.into_values().flatten());
+        named_hosts.extend(open_attempts.into_values().flatten());
 
         // A host has one attempt at a time, so an attempt whose host is unknown can't belong to a host with a
         // running attempt.
@@ -94,7 +90,7 @@ impl Journal {
         let mut in_doubt = BTreeSet::new();
         for (host, records) in &self.steps {
             let may_own_unnamed = has_unnamed && !running.contains(&host);
-            if named.contains(host) || may_own_unnamed || has_unreadable_step(records) {
+            if named_hosts.contains(host) || may_own_unnamed || has_unreadable_step(records) {
                 in_doubt.insert(host.clone());
             }
         }
@@ -105,13 +101,13 @@ impl Journal {
     /// at the next start. Must be called after the running attempts are ended.
     pub(super) fn fail_until_operator_decides(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
         for host in hosts {
-            let known = self.servers.get(host);
+            let saved = self.servers.get(host);
             // The steps of a host in service are never undone. Saving would overwrite a host's own unreadable row, so
-            // `restored` in `mod.rs` marks that host as failed, in memory only.
-            let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
+            // `restored_state` in `mod.rs` marks that host as failed, in memory only.
+            let is_serving = saved.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
             if !is_serving && !self.is_unreadable(host) {
-                let held = server_awaiting_operator(known, now_ms);
-                self.save(host.clone(), Some(held));
+                let failed_server = server_awaiting_operator(saved, now_ms);
+                self.save(host.clone(), Some(failed_server));
             }
         }
 
@@ -127,8 +123,7 @@ impl Journal {
 /// Whether one of the records since an operator's last decision can't be read.
 fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
     for text in records.values().rev() {
-        // `public_part` decodes a record without its encrypted secrets.
-        match public_part(text) {
+        match decode_without_secrets(text) {
             None => return true,
             // `Decided` records that an operator has settled all steps whose outcome was unknown.
             Some(LedgerRecord::Decided) => return false,
@@ -139,7 +134,7 @@ fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
 }
 
 /// The host that the unreadable start of an attempt names.
-fn host_in(entry: &str) -> Option<Identity> {
+fn host_of_attempt_entry(entry: &str) -> Option<Identity> {
     let entry: serde_json::Value = serde_json::from_str(entry).ok()?;
     Identity::parse(entry.get("host")?.as_str()?).ok()
 }

@@ -14,7 +14,7 @@ fn commit(journal: &JournalHandle) {
     let state = &mut *journal.lock();
     let writes = std::mem::take(&mut state.queue);
     state.file.as_ref().unwrap().write(&writes).unwrap();
-    state.journal.note_written(&writes);
+    state.journal.release_written_rows(&writes);
 }
 
 fn with_facts(home: &std::path::Path, names: &[&str]) -> JournalHandle {
@@ -66,18 +66,18 @@ fn details_and_attempts_leave_memory_and_reach_a_new_file() {
     journal.change(|journal| journal.end_attempt(web1.clone(), attempt, None, 5));
     journal.save_details(&web1, ServerDetails::reported("0.30.0", 5));
     commit(&journal);
-    assert_eq!(journal.lock().journal.history.stored(7), None);
+    assert_eq!(journal.lock().journal.history.json_in_memory(7), None);
     assert_eq!(journal.lock().journal.values["details.web1"].text(), None);
     assert_eq!((journal.history(&web1), journal.details(&web1)), expected);
 
     {
         let state = &mut *journal.lock();
         state.journal.reload(&state.reader);
-        journal.directory.as_ref().unwrap().rewrite(&state.journal.all(), &state.reader).unwrap();
+        journal.directory.as_ref().unwrap().rewrite(&state.journal.all_rows(), &state.reader).unwrap();
     }
     drop(journal);
 
     let journal = with_facts(home.path(), &[]);
-    assert_eq!(journal.lock().journal.history.stored(7), None);
+    assert_eq!(journal.lock().journal.history.json_in_memory(7), None);
     assert_eq!((journal.history(&web1), journal.details(&web1)), expected);
 }

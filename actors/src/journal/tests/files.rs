@@ -55,7 +55,7 @@ fn some_writes() -> Vec<RowChange> {
 fn read(store: &JournalFile) -> Vec<RowChange> {
     let mut journal = Journal::new(HistoryLimits::STANDARD);
     store.read(&mut journal).unwrap();
-    journal.all()
+    journal.all_rows()
 }
 
 fn mode(path: &Path) -> u32 {
@@ -223,7 +223,7 @@ fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
     drop(store);
     // One of the servers is seen again, so its row is overwritten.
     journal.save(id("web8"), Some(saved()));
-    drop(directory.rewrite(&journal.all(), &directory.last_reader()).unwrap());
+    drop(directory.rewrite(&journal.all_rows(), &directory.open_latest_read_only()).unwrap());
 
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_read().unwrap();
@@ -242,7 +242,7 @@ fn only_the_newest_few_are_kept_aside() {
     let directory = StateDirectory::acquire(home.path()).unwrap();
     for second in 0..8 {
         drop(directory.open().unwrap());
-        directory.rename(NOW + second * 1000).unwrap().unwrap();
+        directory.rename_aside(NOW + second * 1000).unwrap().unwrap();
     }
     let mut aside = aside(home.path());
     aside.sort();
@@ -255,7 +255,7 @@ fn a_new_file_takes_the_place_of_whatever_is_there() {
     let home = tempfile::tempdir().unwrap();
     let directory = StateDirectory::acquire(home.path()).unwrap();
     std::fs::write(home.path().join(FILE), "no database").unwrap();
-    drop(directory.rewrite(&some_writes(), &directory.last_reader()).unwrap());
+    drop(directory.rewrite(&some_writes(), &directory.open_latest_read_only()).unwrap());
     assert_eq!(read(&directory.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
     assert!(!home.path().join("journal.redb.new").exists());
 }
@@ -312,7 +312,7 @@ impl StorageBackend for FullDisk {
 fn a_full_disk_is_an_error_that_says_so() {
     let is_full = Arc::new(AtomicBool::new(false));
     let disk = FullDisk { under: redb::backends::InMemoryBackend::new(), is_full: Arc::clone(&is_full) };
-    let store = JournalFile::with(Database::builder().create_with_backend(disk).unwrap()).unwrap();
+    let store = JournalFile::from_database(Database::builder().create_with_backend(disk).unwrap()).unwrap();
     store.write(&some_writes()).unwrap();
     is_full.store(true, Ordering::SeqCst);
     let error = StoreError::from(store.write(&some_writes()).unwrap_err());
@@ -326,7 +326,7 @@ fn a_file_that_sees_twenty_thousand_attempts_does_not_grow_for_ever_slow() {
     let directory = StateDirectory::acquire(home.path()).unwrap();
     let store = directory.open().unwrap();
     let mut journal =
-        Journal::new(HistoryLimits { of_one: 3, of_all: 500, bytes: usize::MAX, age_ms: i64::MAX });
+        Journal::new(HistoryLimits { of_one: 3, max_total: 500, bytes: usize::MAX, age_ms: i64::MAX });
     let size = |directory: &Path| std::fs::metadata(directory.join(FILE)).unwrap().len();
     let mut round = |rounds: std::ops::Range<u64>| {
         for batch in rounds {

@@ -43,7 +43,7 @@ fn intended(attempt_id: u64, name: &str, material: Option<&'static str>) -> Entr
     let intent =
         Intent { step: name.into(), at_ms: 20, steps: vec![step("inventory"), step(name)], helper: None };
     Box::new(move |journal| {
-        journal.intend(attempt_id, intent.clone(), material.map(|text| text.as_bytes().to_vec()));
+        journal.record_intent(attempt_id, intent.clone(), material.map(|text| text.as_bytes().to_vec()));
     })
 }
 
@@ -144,7 +144,7 @@ fn reread(entries: &[Entry]) -> Journal {
 }
 
 fn has_open_attempts(journal: &Journal) -> bool {
-    journal.all().iter().any(|row| matches!(row, RowChange::Entry { .. }))
+    journal.all_rows().iter().any(|row| matches!(row, RowChange::Entry { .. }))
 }
 
 /// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next attempt has to
@@ -328,7 +328,7 @@ proptest! {
         let (seen, entries): (BTreeSet<_>, Vec<_>) = entries.unzip();
         let mut journal = reread(&entries);
         let mut again = Journal::new(HistoryLimits::STANDARD);
-        for write in journal.all() {
+        for write in journal.all_rows() {
             again.restore(write).unwrap();
         }
         for journal in [&mut journal, &mut again] {
@@ -339,6 +339,6 @@ proptest! {
             }
             prop_assert!(!has_open_attempts(journal));
         }
-        prop_assert_eq!(journal.all(), again.all());
+        prop_assert_eq!(journal.all_rows(), again.all_rows());
     }
 }
