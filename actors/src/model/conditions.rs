@@ -194,7 +194,7 @@ pub(crate) struct PreflightChecks {
     pub has_limited_rollback: bool,
     /// Warnings about the policies that the server would get.
     pub warnings: Vec<String>,
-    /// Set if the configuration is only refused for this.
+    /// Set if the configuration is refused only because it would take the server out of our reach.
     pub departure: Option<Departure>,
     /// Set if the inventory lookup failed because of an outage.
     pub outage: Option<InventoryOutage>,

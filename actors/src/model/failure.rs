@@ -4,7 +4,7 @@
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 
-use super::outcome::{MAX_ERROR, attempts};
+use super::outcome::{MAX_ERROR_CHARS, attempts_text};
 use super::reason::FailureReason;
 use super::{AttemptError, Step};
 
@@ -55,7 +55,7 @@ impl Failure {
             other => (None, &other.to_string(), None),
         };
 
-        let bounded = |text: &str| escape_bounded(text, MAX_ERROR);
+        let bounded = |text: &str| escape_bounded(text, MAX_ERROR_CHARS);
         Self { reason: error.reason(), step, what: bounded(what), foreign: foreign.map(|text| bounded(text)) }
     }
 
@@ -64,7 +64,11 @@ impl Failure {
         let what = &self.what;
         match (&self.step, &self.foreign) {
             (Some(FailedStep::Call { name, tries }), foreign) => {
-                format!("{} ({name} failed after {})", foreign.as_ref().unwrap_or(what), attempts(*tries))
+                format!(
+                    "{} ({name} failed after {})",
+                    foreign.as_ref().unwrap_or(what),
+                    attempts_text(*tries)
+                )
             }
             (Some(FailedStep::Provider { name }), Some(foreign)) => format!("step {name} {what}: {foreign}"),
             (None, Some(foreign)) => format!("{foreign} ({what})"),
@@ -89,6 +93,6 @@ pub fn shown_cause(name: &str, has_rules: bool) -> &str {
 }
 
 /// The opposite of [`shown_cause`].
-pub(crate) fn selected_cause(name: &str) -> &str {
+pub(crate) fn internal_cause_name(name: &str) -> &str {
     if name == RULES { Step::Helper.name() } else { name }
 }

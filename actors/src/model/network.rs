@@ -22,10 +22,9 @@ use crate::digest::short_digest;
 
 pub(crate) const BROKERS: &str = "plugin.choria.middleware_hosts";
 pub(crate) const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
-/// Maximum length of a network's name, in bytes.
-const MAX_NAME: usize = 32;
+const MAX_NAME_BYTES: usize = 32;
 /// Maximum length of the undeclared brokers in a record or a message, in characters.
-const MAX_BROKERS: usize = 600;
+const MAX_BROKERS_CHARS: usize = 600;
 
 /// A key of `fleet.networks`, or `default` for the network of the section `fleet` itself.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,7 +32,7 @@ const MAX_BROKERS: usize = 600;
 pub struct NetworkName(Arc<str>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the name of a network must have 1 to {MAX_NAME} lower-case letters, digits, `-` or `_`")]
+#[error("the name of a network must have 1 to {MAX_NAME_BYTES} lower-case letters, digits, `-` or `_`")]
 pub struct InvalidNetworkName;
 
 impl NetworkName {
@@ -67,7 +66,7 @@ impl TryFrom<String> for NetworkName {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         let is_allowed =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
-        let is_valid = (1..=MAX_NAME).contains(&text.len()) && text.bytes().all(is_allowed);
+        let is_valid = (1..=MAX_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed);
         if is_valid { Ok(Self(text.into())) } else { Err(InvalidNetworkName) }
     }
 }
@@ -243,7 +242,7 @@ impl NetworkDirectory {
         match self.find(brokers) {
             Some(name) => self.placement_in(name),
             None => Placement {
-                undeclared_brokers: Some(shown_brokers(brokers)),
+                undeclared_brokers: Some(displayable_brokers(brokers)),
                 ..self.placement_in(NetworkName::of_default())
             },
         }
@@ -268,9 +267,13 @@ impl NetworkDirectory {
 
     /// Recomputes a stored placement, because networks may have been added, renamed or removed since it was written.
     ///
-    /// `sent` places the configuration that the server was last sent, if that is known. It is only called if the
-    /// record names no declared network.
-    pub fn update(&self, stored: &Placement, sent: impl FnOnce() -> Option<Placement>) -> Placement {
+    /// `sent_placement` is that of the configuration that the server was last sent, if that is known. It is only called
+    /// if the record names no declared network.
+    pub fn update(
+        &self,
+        stored: &Placement,
+        sent_placement: impl FnOnce() -> Option<Placement>,
+    ) -> Placement {
         if let Some(brokers) = &stored.undeclared_brokers {
             return self.place(BrokerSettings { brokers: Some(brokers), srv_domain: None });
         }
@@ -283,19 +286,19 @@ impl NetworkDirectory {
                 let is_declared = |found: &Placement| {
                     found.undeclared_brokers.is_none() && (found.network.is_some() || !self.has_several())
                 };
-                sent().filter(is_declared).unwrap_or_else(|| self.placement_in(name))
+                sent_placement().filter(is_declared).unwrap_or_else(|| self.placement_in(name))
             }
             // The record is from an earlier release or a time with one network, or its network is still unknown.
-            None if self.has_several() => sent().unwrap_or_default(),
+            None if self.has_several() => sent_placement().unwrap_or_default(),
             None => Placement::default(),
         }
     }
 
-    /// How this configuration would take a running server out of our reach. `present` is what the server uses now.
+    /// How this configuration would take a running server out of our reach.
     pub(crate) fn departure(
         &self,
         settings: BrokerSettings<'_>,
-        present: BrokerSettings<'_>,
+        current_settings: BrokerSettings<'_>,
     ) -> Option<Departure> {
         let placement = self.place(settings);
         if placement.is_unmonitored {
@@ -303,20 +306,21 @@ impl NetworkDirectory {
         }
 
         if settings.brokers.is_none() {
-            let is_present_known = present.brokers.is_some() || present.srv_domain.is_some();
+            let is_current_known =
+                current_settings.brokers.is_some() || current_settings.srv_domain.is_some();
             let digest = settings.digest();
             let is_unknown =
-                is_present_known && digest != present.digest() && !self.has_own_srv_domain(settings);
+                is_current_known && digest != current_settings.digest() && !self.has_own_srv_domain(settings);
             return is_unknown.then(|| match settings.srv_domain {
                 Some(domain) => {
-                    Departure::UnknownSrvDomain { domain: escape_bounded(domain, MAX_BROKERS), digest }
+                    Departure::UnknownSrvDomain { domain: escape_bounded(domain, MAX_BROKERS_CHARS), digest }
                 }
                 None => Departure::NoBrokers { digest },
             });
         }
 
         let brokers = placement.undeclared_brokers?;
-        (!share_a_broker(&brokers, present.brokers?)).then_some(Departure::UnknownBrokers(brokers))
+        (!share_a_broker(&brokers, current_settings.brokers?)).then_some(Departure::UnknownBrokers(brokers))
     }
 
     /// Why a server with this configuration may not be found, for `check` and `helper test`.
@@ -435,9 +439,12 @@ fn addresses(brokers: &str) -> impl Iterator<Item = String> {
 
 /// The addresses without credentials. A password may contain `,` and `@`, so everything up to the last `@` is left
 /// out, even if it has other addresses.
-fn shown_brokers(brokers: &str) -> String {
+fn displayable_brokers(brokers: &str) -> String {
     let after_credentials = brokers.rsplit('@').next().unwrap_or_default();
-    escape_bounded(&broker_set(&addresses(after_credentials).collect::<Vec<_>>().join(",")), MAX_BROKERS)
+    escape_bounded(
+        &broker_set(&addresses(after_credentials).collect::<Vec<_>>().join(",")),
+        MAX_BROKERS_CHARS,
+    )
 }
 
 #[cfg(test)]
@@ -526,7 +533,7 @@ mod tests {
     fn departure_needs_an_unmonitored_network_or_unknown_brokers() {
         let unknown = Some(Departure::UnknownBrokers("typo:4222".to_owned()));
 
-        for (brokers, present, expected) in [
+        for (brokers, current_settings, expected) in [
             ("east.example.net:4222", Some("alias:4222"), None),
             ("typo:4222,east.example.net:4222", Some("alias:4222"), None),
             ("typo:4222, nats://ALIAS:4222", Some("other:4222,alias:4222"), None),
@@ -534,8 +541,12 @@ mod tests {
             ("nats://typo:4222", None, None),
             ("east.example.net:4333", None, Some(Departure::Unmonitored(name("customer")))),
         ] {
-            let present = BrokerSettings { brokers: present, srv_domain: None };
-            assert_eq!(several().departure(listing(brokers), present), expected, "{brokers} {present:?}");
+            let current_settings = BrokerSettings { brokers: current_settings, srv_domain: None };
+            assert_eq!(
+                several().departure(listing(brokers), current_settings),
+                expected,
+                "{brokers} {current_settings:?}"
+            );
         }
     }
 
@@ -545,7 +556,7 @@ mod tests {
         let through = |domain| BrokerSettings { brokers: None, srv_domain: Some(domain) };
         let nothing = BrokerSettings::default();
 
-        for (new, present, is_departure) in [
+        for (new, current_settings, is_departure) in [
             (through("exmaple.net"), through("example.net"), true),
             (through("east.example.net"), listing("east:4222"), true),
             (nothing, listing("east:4222"), true),
@@ -555,7 +566,11 @@ mod tests {
             (through("exmaple.net"), nothing, false),
             (nothing, nothing, false),
         ] {
-            assert_eq!(directory.departure(new, present).is_some(), is_departure, "{new:?} {present:?}");
+            assert_eq!(
+                directory.departure(new, current_settings).is_some(),
+                is_departure,
+                "{new:?} {current_settings:?}"
+            );
         }
     }
 

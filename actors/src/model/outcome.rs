@@ -15,7 +15,7 @@ use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, Step};
 
 /// Maximum length of an error message, in characters.
-pub(super) const MAX_ERROR: usize = 500;
+pub(super) const MAX_ERROR_CHARS: usize = 500;
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,9 +147,9 @@ pub enum RetryRule {
     /// instead.
     Backoff,
     /// Like `Backoff`, but the server is never forgotten, because the failure says nothing about the server.
-    NotItsFault,
-    /// The attempt's actor ended or got stuck. Like `NotItsFault`, but a server that may be configured first gets time
-    /// to restart.
+    BackoffAndKeep,
+    /// The attempt's actor ended or got stuck. Like `BackoffAndKeep`, but a server that may be configured first gets
+    /// time to restart.
     AttemptLost,
     /// Don't retry until an operator has checked the server, because a retry would fail in the same way.
     Operator,
@@ -191,7 +191,7 @@ impl CallFailure {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptError {
     /// All tries of an RPC call failed, or the call failed with an error that can't be retried.
-    #[error("{} failed after {}: {reason}", step.name(), attempts(*.tries))]
+    #[error("{} failed after {}: {reason}", step.name(), attempts_text(*.tries))]
     Call {
         step: Step,
         /// Number of tries.
@@ -295,7 +295,7 @@ pub struct HelperDetails {
     pub(crate) output: Option<String>,
 }
 
-pub(super) fn attempts(count: u32) -> String {
+pub(super) fn attempts_text(count: u32) -> String {
     counted(count, "attempt", "attempts")
 }
 
@@ -341,11 +341,11 @@ impl AttemptError {
 
     const fn class(&self) -> FailureClass {
         use FailureReason as Reason;
-        use RetryRule::{AttemptLost, Backoff, NotItsFault, Operator};
+        use RetryRule::{AttemptLost, Backoff, BackoffAndKeep, Operator};
 
         let (cause, reason, retry) = match self {
             Self::Call { step, kind, .. } => (step.name(), kind.reason(), Backoff),
-            Self::Connection { .. } => ("connection", Reason::Connection, NotItsFault),
+            Self::Connection { .. } => ("connection", Reason::Connection, BackoffAndKeep),
             Self::InvalidReply { step, .. } => (step.name(), Reason::InvalidReply, Backoff),
             Self::Token { reason, .. } => ("token", *reason, Backoff),
             Self::KeyProof(_) | Self::KeyReplaced => ("key_proof", Reason::KeyProof, Backoff),
@@ -412,6 +412,6 @@ impl AttemptError {
 
     /// The error message, truncated and without control characters.
     pub fn message(&self) -> String {
-        escape_bounded(&self.to_string(), MAX_ERROR)
+        escape_bounded(&self.to_string(), MAX_ERROR_CHARS)
     }
 }

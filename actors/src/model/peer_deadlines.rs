@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// No configuration lists the instances, so an instance that is missing for this long counts as retired.
-const MISSED_FOR: Duration = Duration::from_hours(24);
+const RETIRED_AFTER: Duration = Duration::from_hours(24);
 /// Beyond this number, the instance with the earliest deadline is forgotten.
 const MAX_INSTANCES: usize = 64;
 
@@ -33,7 +33,11 @@ impl PeerDeadlines {
 
     pub(crate) fn missing(&self, now: Instant) -> Vec<String> {
         let deadlines = self.0.lock();
-        let is_missed = |deadline: Instant| (deadline..deadline + MISSED_FOR).contains(&now);
-        deadlines.iter().filter(|(_, deadline)| is_missed(**deadline)).map(|(name, _)| name.clone()).collect()
+        let is_missing = |deadline: Instant| (deadline..deadline + RETIRED_AFTER).contains(&now);
+        deadlines
+            .iter()
+            .filter(|(_, deadline)| is_missing(**deadline))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }

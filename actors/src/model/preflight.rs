@@ -1,9 +1,7 @@
 //! The results of preflight checks, which predict what would happen if a running server were reprovisioned now. The
 //! module `preflight` produces them, renewal acts on them, and the API and `quartermaster diff` display them.
 //!
-//! Released names use an older term: a `PreflightResult` is the result of one preflight check, and `RenewalForecast` is the
-//! renewal forecast for the whole fleet. A result's `detail` has `NAME` in place of the server's name, so that
-//! servers with the same problem form one group.
+//! A result's `detail` has `NAME` in place of the server's name, so that servers with the same problem form one group.
 //!
 //! One preflight check tests several things. Its result publishes only the most severe problem, as `reason` and
 //! `detail`. The field `checks`, which is not serialized, keeps every problem and which facts were used, so that
@@ -494,14 +492,14 @@ impl PreflightResult {
 
         // Truncate only after the name was replaced. Otherwise names of different lengths would cut the same message
         // at different places, and servers with the same problem would not form one group.
-        let complete = |reason: Option<PreflightReason>, detail: &str| {
+        let final_detail = |reason: Option<PreflightReason>, detail: &str| {
             let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
             let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
             escape_bounded(detail, MAX_DETAIL) + note
         };
-        let detail = complete(found.reason, &found.detail);
+        let detail = final_detail(found.reason, &found.detail);
         let problems =
-            checks.problems.iter().map(|(reason, detail)| (*reason, complete(Some(*reason), detail)));
+            checks.problems.iter().map(|(reason, detail)| (*reason, final_detail(Some(*reason), detail)));
         checks.problems = problems.collect();
 
         Self { detail, checks, ..found }
@@ -522,8 +520,8 @@ impl PreflightResult {
         Self::of_checks(self.checks, self.changes, name)
     }
 
-    /// The result as the renewal forecast counts it. If the inventory's quota is used up, which is a kind of `outage`
-    /// that ends by itself, `LookupFailed` becomes `NotChecked`.
+    /// The result as the renewal forecast counts it. If the inventory's quota is used up, which ends by itself,
+    /// `LookupFailed` becomes `NotChecked`.
     ///
     /// The server then counts as not checked yet instead of failing. All other reasons stay the same.
     pub(crate) fn for_renewal_forecast(&self, name: &str) -> Cow<'_, Self> {
@@ -617,11 +615,11 @@ pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Preflig
         }
     }
 
-    let worded = examples.into_iter().take(MAX_WARNINGS).map(|(warning, (host, count))| match count {
+    let lines = examples.into_iter().take(MAX_WARNINGS).map(|(warning, (host, count))| match count {
         1 => format!("{host}: {warning}"),
         _ => format!("{host} and {} more: {warning}", count - 1),
     });
-    worded.collect()
+    lines.collect()
 }
 
 /// The `detail` of a preflight check result, with the server's name in place of `NAME`.
@@ -654,11 +652,11 @@ pub struct PreflightGroup {
 }
 
 impl PreflightGroup {
-    /// Groups servers by what was found, and lists at most `named` of each group. The groups are ordered by result, and
-    /// then by size.
+    /// Groups servers by what was found, and lists at most `max_names` of each group. The groups are ordered by result,
+    /// and then by size.
     pub fn collect<'a>(
         found: impl IntoIterator<Item = (&'a str, &'a PreflightResult)>,
-        named: usize,
+        max_names: usize,
     ) -> Vec<Self> {
         let mut by_result = BTreeMap::<_, Vec<&str>>::new();
         for (host, preflight) in found {
@@ -674,7 +672,7 @@ impl PreflightGroup {
             groups.push(Self {
                 preflight,
                 hosts: hosts.len(),
-                names: hosts.into_iter().take(named).map(str::to_owned).collect(),
+                names: hosts.into_iter().take(max_names).map(str::to_owned).collect(),
                 fix: fix.unwrap_or_default(),
             });
         }

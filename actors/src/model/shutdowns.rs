@@ -42,14 +42,14 @@ pub struct RecentShutdowns {
 
 impl RecentShutdowns {
     /// Counts each name once.
-    pub(crate) fn of(mut all: Vec<HostShutdown>) -> Self {
-        all.sort_by(|a, b| (b.at_ms, &a.name).cmp(&(a.at_ms, &b.name)));
+    pub(crate) fn of(mut shutdowns: Vec<HostShutdown>) -> Self {
+        shutdowns.sort_by(|a, b| (b.at_ms, &a.name).cmp(&(a.at_ms, &b.name)));
         let mut names = BTreeSet::new();
-        all.retain(|shutdown| names.insert(shutdown.name.clone()));
+        shutdowns.retain(|shutdown| names.insert(shutdown.name.clone()));
 
-        let hosts = all.len();
-        all.truncate(MAX_NAMED);
-        Self { hosts, latest: all, withheld: 0 }
+        let hosts = shutdowns.len();
+        shutdowns.truncate(MAX_NAMED);
+        Self { hosts, latest: shutdowns, withheld: 0 }
     }
 
     /// Adds the shutdowns of another instance, and returns whether the total is exact.
@@ -57,17 +57,17 @@ impl RecentShutdowns {
     /// A machine that was started again may have been shut down by both instances, and counts twice unless both
     /// list it by name.
     pub(crate) fn join(&mut self, other: Self) -> bool {
-        let unnamed = self.unnamed().saturating_add(other.unnamed());
-        let is_exact = unnamed == 0 || self.hosts == 0 || other.hosts == 0;
+        let unlisted_count = self.unlisted_count().saturating_add(other.unlisted_count());
+        let is_exact = unlisted_count == 0 || self.hosts == 0 || other.hosts == 0;
 
-        let mut named = std::mem::take(&mut self.latest);
-        named.extend(other.latest);
-        *self = Self { withheld: self.withheld.saturating_add(other.withheld), ..Self::of(named) };
-        self.hosts = self.hosts.saturating_add(unnamed);
+        let mut listed = std::mem::take(&mut self.latest);
+        listed.extend(other.latest);
+        *self = Self { withheld: self.withheld.saturating_add(other.withheld), ..Self::of(listed) };
+        self.hosts = self.hosts.saturating_add(unlisted_count);
         is_exact
     }
 
-    const fn unnamed(&self) -> usize {
+    const fn unlisted_count(&self) -> usize {
         self.hosts.saturating_sub(self.latest.len())
     }
 }
@@ -95,9 +95,12 @@ mod tests {
             (0..80, 80..160, (160, 100, "web159", true)),
             (0..150, 140..160, (160, 100, "web159", false)),
         ] {
-            let mut all = shut_down(own);
-            let is_exact = all.join(shut_down(other));
-            assert_eq!((all.hosts, all.latest.len(), all.latest[0].name.as_str(), is_exact), expected);
+            let mut shutdowns = shut_down(own);
+            let is_exact = shutdowns.join(shut_down(other));
+            assert_eq!(
+                (shutdowns.hosts, shutdowns.latest.len(), shutdowns.latest[0].name.as_str(), is_exact),
+                expected
+            );
         }
     }
 }

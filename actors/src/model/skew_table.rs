@@ -32,11 +32,11 @@ pub struct ClockSkews(Mutex<SkewTable>);
 #[derive(Debug, Default)]
 struct SkewTable {
     servers: HashMap<Identity, SkewEntry>,
-    /// `started` of the entry that was last evicted from the full table. For as long as that entry would still be
-    /// listed, the summary says that its count is incomplete.
-    evicted: Option<Instant>,
+    /// For as long as the entry that was last evicted would still be listed, the summary says that its count is
+    /// incomplete.
+    last_evicted_start: Option<Instant>,
     /// The times of the log lines within [`LOG_WINDOW`].
-    logged: Vec<Instant>,
+    log_times: Vec<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -70,8 +70,8 @@ impl ClockSkews {
         table.servers.insert(skew.host.clone(), entry);
 
         // The same event can arrive on several connections.
-        let is_known = earlier.is_some_and(|earlier| is_recent(earlier.started, now));
-        !is_known && table.take_log_line(now)
+        let is_already_listed = earlier.is_some_and(|earlier| is_recent(earlier.started, now));
+        !is_already_listed && table.take_log_line(now)
     }
 
     /// Removes a server that has answered a request, because its clock is evidently within the TTL.
@@ -93,7 +93,7 @@ impl ClockSkews {
         let latest = recent.iter().take(MAX_NAMED);
         ClockSkewSummary {
             hosts: recent.len(),
-            is_truncated: table.evicted.is_some_and(|started| is_recent(started, now)),
+            is_truncated: table.last_evicted_start.is_some_and(|started| is_recent(started, now)),
             latest: latest
                 .map(|(host, entry)| ClockSkew { host: (*host).clone(), ahead_seconds: entry.ahead_seconds })
                 .collect(),
@@ -109,16 +109,16 @@ impl SkewTable {
 
         let oldest = self.servers.iter().min_by_key(|(host, entry)| (entry.started, *host));
         if let Some(host) = oldest.map(|(host, _)| host.clone()) {
-            self.evicted = self.servers.remove(&host).map(|entry| entry.started);
+            self.last_evicted_start = self.servers.remove(&host).map(|entry| entry.started);
         }
     }
 
     fn take_log_line(&mut self, now: Instant) -> bool {
-        self.logged.retain(|at| now.saturating_duration_since(*at) < LOG_WINDOW);
+        self.log_times.retain(|at| now.saturating_duration_since(*at) < LOG_WINDOW);
 
-        let has_room = self.logged.len() < MAX_LOG_LINES;
+        let has_room = self.log_times.len() < MAX_LOG_LINES;
         if has_room {
-            self.logged.push(now);
+            self.log_times.push(now);
         }
         has_room
     }

@@ -9,7 +9,7 @@ use quartermaster_kit::named_enum;
 named_enum! {
     /// The steps of an attempt, in order. Their names are used in logs, metrics and as the cause of a failure.
     pub enum Step {
-        /// Fetch the provisioning token and a new ECDH public key, and verify the token.
+        /// Fetch provisioning.jwt and a new ECDH public key, and verify the JWT.
         Jwt = "jwt",
         /// Make the server create a key pair and sign a nonce with it.
         Gen25519 = "gen25519",
@@ -61,7 +61,12 @@ pub(crate) struct RemoteAction {
 
 impl RemoteAction {
     /// An action after which the server still waits in provisioning mode as before, although it may have a new key.
-    pub(crate) const fn preparing(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
+    pub(crate) const fn non_changing(
+        step: Step,
+        agent: &'static str,
+        name: &'static str,
+        tries: u32,
+    ) -> Self {
         Self { step, agent, name, tries, changes_server: false, may_be_gone: false }
     }
 
@@ -73,11 +78,12 @@ impl RemoteAction {
 
 const PROVISION: &str = "choria_provision";
 
-pub(crate) const JWT: RemoteAction = RemoteAction::preparing(Step::Jwt, PROVISION, "jwt", 3);
-pub(crate) const GEN25519: RemoteAction = RemoteAction::preparing(Step::Gen25519, PROVISION, "gen25519", 5);
+pub(crate) const JWT: RemoteAction = RemoteAction::non_changing(Step::Jwt, PROVISION, "jwt", 3);
+pub(crate) const GEN25519: RemoteAction =
+    RemoteAction::non_changing(Step::Gen25519, PROVISION, "gen25519", 5);
 pub(crate) const INVENTORY: RemoteAction =
-    RemoteAction::preparing(Step::Inventory, "rpcutil", "inventory", 5);
-pub(crate) const GENCSR: RemoteAction = RemoteAction::preparing(Step::Gencsr, PROVISION, "gencsr", 1);
+    RemoteAction::non_changing(Step::Inventory, "rpcutil", "inventory", 5);
+pub(crate) const GENCSR: RemoteAction = RemoteAction::non_changing(Step::Gencsr, PROVISION, "gencsr", 1);
 pub(crate) const SHUTDOWN: RemoteAction = RemoteAction::changing(Step::Shutdown, PROVISION, "shutdown", 3);
 pub(crate) const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PROVISION, "release_update", 3);
 pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);
