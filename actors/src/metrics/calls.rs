@@ -42,21 +42,21 @@ pub(super) struct CallMetrics {
 }
 
 impl CallMetrics {
-    pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
+    pub(super) fn new(factory: &MetricFactory<'_>) -> prometheus::Result<Self> {
         let help = "Duration of each provisioning step, in seconds. Every retry is observed separately";
-        let seconds = make.histogram_family("quartermaster_step_seconds", help, &["step"])?;
+        let seconds = factory.histogram_family("quartermaster_step_seconds", help, &["step"])?;
 
         let help = "Failed RPC calls to servers. Every retry is counted separately";
-        let errors = make.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
+        let errors = factory.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
 
         let help = "Duration of RPC calls to servers, in seconds. Every retry is observed separately";
-        let time = make.opts("choria_provisioner_rpc_time", help);
+        let time = factory.opts("choria_provisioner_rpc_time", help);
 
         let mut actions = Vec::new();
         for call in CALLS {
             let rpc = format!("{}#{}", call.agent, call.name);
             actions.push(StepMetrics {
-                time: TimeSummary::new(make, &time.clone().const_label("rpc", &rpc))?,
+                time: TimeSummary::new(factory, &time.clone().const_label("rpc", &rpc))?,
                 seconds: seconds.get_metric_with_label_values(&[call.name])?,
                 errors: errors.get_metric_with_label_values(&[rpc])?,
             });
@@ -64,19 +64,23 @@ impl CallMetrics {
 
         let help = "Duration of helper runs, in seconds, including runs that timed out";
         let helper = StepMetrics {
-            time: TimeSummary::new(make, &make.opts("choria_provisioner_helper_time", help))?,
+            time: TimeSummary::new(factory, &factory.opts("choria_provisioner_helper_time", help))?,
             seconds: seconds.get_metric_with_label_values(&["helper"])?,
-            errors: make.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
+            errors: factory.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
         };
 
         let help = "Time that provisioning attempts waited for a free helper worker, in seconds. If it grows \
             although the helper has not become slower, raise `workers`";
-        Ok(Self { actions, helper, helper_wait: make.histogram("quartermaster_helper_wait_seconds", help)? })
+        Ok(Self {
+            actions,
+            helper,
+            helper_wait: factory.histogram("quartermaster_helper_wait_seconds", help)?,
+        })
     }
 }
 
 impl Recorder {
-    /// One attempt of a call to a server has ended; `error` is `None` if the server answered.
+    /// One try of a call to a server has ended; `error` is `None` if the server answered.
     pub fn call_ended(&self, host: &str, agent: &str, action: &str, took: Duration, error: Option<&str>) {
         let mut known = CALLS.iter().zip(&self.metrics.calls.actions);
         if let Some((_, metrics)) = known.find(|(call, _)| call.agent == agent && call.name == action) {
@@ -94,7 +98,7 @@ impl Recorder {
     /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it had
     /// `waited` in the queue. `error` is `None` if the helper returned a valid response.
     pub fn helper_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
-        self.count_decision(took, waited, error.is_some());
+        self.observe_helper_run(took, waited, error.is_some());
 
         let took_ms = took.as_millis();
         if let Some(error) = error {
@@ -106,7 +110,7 @@ impl Recorder {
 
     /// Like [`Self::helper_ended`], for rules. They count in the helper's metrics.
     pub(crate) fn rules_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
-        self.count_decision(took, waited, error.is_some());
+        self.observe_helper_run(took, waited, error.is_some());
 
         let took_ms = took.as_millis();
         if let Some(error) = error {
@@ -116,13 +120,13 @@ impl Recorder {
         }
     }
 
-    fn count_decision(&self, took: Duration, waited: Duration, has_failed: bool) {
+    fn observe_helper_run(&self, took: Duration, waited: Duration, has_failed: bool) {
         self.metrics.calls.helper.observe(took, has_failed);
         self.metrics.calls.helper_wait.observe(waited.as_secs_f64());
     }
 
     /// The helper wrote a line to standard error.
-    pub fn helper_said(&self, host: &str, line: &str) {
+    pub fn helper_wrote_to_stderr(&self, host: &str, line: &str) {
         log_event!(self, info, host, line; "Helper output: {line}");
     }
 }
@@ -137,8 +141,8 @@ struct TimeSummary {
 }
 
 impl TimeSummary {
-    fn new(make: &MetricFactory<'_>, opts: &Opts) -> prometheus::Result<Self> {
-        make.register(Self { desc: opts.describe()?, count: Arc::default(), nanos: Arc::default() })
+    fn new(factory: &MetricFactory<'_>, opts: &Opts) -> prometheus::Result<Self> {
+        factory.register(Self { desc: opts.describe()?, count: Arc::default(), nanos: Arc::default() })
     }
 
     fn observe(&self, took: Duration) {

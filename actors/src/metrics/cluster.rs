@@ -16,7 +16,7 @@ use super::{MetricFactory, Recorder, log_event, metric_group, name, set};
 /// The name of the election, which is fixed.
 const ELECTION: &str = "provisioner";
 /// Maximum length of a leader's name in a label, in characters.
-const MAX_NAME: usize = 255;
+const MAX_NAME_CHARS: usize = 255;
 
 metric_group! {
     /// All are 0 if the instance doesn't share its work with others.
@@ -49,7 +49,7 @@ pub(super) struct ElectionMetrics {
 }
 
 impl ElectionMetrics {
-    pub(super) fn new(make: &MetricFactory<'_>, identity: &str) -> prometheus::Result<Self> {
+    pub(super) fn new(factory: &MetricFactory<'_>, identity: &str) -> prometheus::Result<Self> {
         let opts = |name: &str, help: &str| {
             Opts::new(name, help).const_label("election", ELECTION).const_label("identity", identity)
         };
@@ -68,13 +68,13 @@ impl ElectionMetrics {
 
         let help = "Seconds for which the current leader has been the leader, as seen by this instance. If no \
             leader is known, the `leader` label is empty and the value is 0";
-        let leader_age = make.opts("quartermaster_election_leader_age_seconds", help);
+        let leader_age = factory.opts("quartermaster_election_leader_age_seconds", help);
 
         Ok(Self {
-            campaigns: make.register(campaigns)?,
-            leader: make.register(leader)?,
-            interval: make.register(interval)?,
-            leader_age: make.register(GaugeVec::new(leader_age, &["leader"])?)?,
+            campaigns: factory.register(campaigns)?,
+            leader: factory.register(leader)?,
+            interval: factory.register(interval)?,
+            leader_age: factory.register(GaugeVec::new(leader_age, &["leader"])?)?,
             last_leader: Mutex::default(),
         })
     }
@@ -139,25 +139,25 @@ impl Recorder {
         }
     }
 
-    fn leads(&self, leading: bool) {
+    fn set_leader_gauge(&self, leading: bool) {
         if let Some(election) = &self.metrics.election {
             election.leader.set(i64::from(leading));
         }
     }
 
     pub fn leadership_won(&self) {
-        self.leads(true);
+        self.set_leader_gauge(true);
         log_event!(self, info, "hosts"; "Became leader after winning election");
     }
 
     pub fn leadership_lost(&self) {
-        self.leads(false);
+        self.set_leader_gauge(false);
         log_event!(self, warn, "hosts"; "Lost leadership");
     }
 
     /// This instance is stopping and has handed over leadership.
     pub(crate) fn leadership_handed_over(&self) {
-        self.leads(false);
+        self.set_leader_gauge(false);
         log_event!(self, info, "election"; "Leadership was handed over");
     }
 
@@ -165,7 +165,7 @@ impl Recorder {
     /// a second, so only a new leader is logged.
     pub(crate) fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
         if let Some(election) = &self.metrics.election {
-            let leader = Leader { name: escape_bounded(leader, MAX_NAME), since, until };
+            let leader = Leader { name: escape_bounded(leader, MAX_NAME_CHARS), since, until };
             *election.last_leader.lock() = Some(leader);
         }
 

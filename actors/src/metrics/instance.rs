@@ -3,9 +3,6 @@
 //!
 //! Each of those parts calls its `Recorder` methods here. Labels only take values from fixed lists, so the number of
 //! series is bounded.
-//!
-//! The arguments of `log_event!` are `self, level, component, variables; "message"; fields`. The component is a
-//! literal or the server's name. The variables are escaped and truncated, because they may come from other systems.
 
 use std::time::Duration;
 
@@ -90,7 +87,6 @@ metric_group! {
 }
 
 impl Recorder {
-    /// A discovery has ended.
     pub fn discovery_ended(&self, found: usize, took: Duration) {
         self.metrics.instance.discover_attempts.inc();
         let took_ms = took.as_millis();
@@ -107,7 +103,6 @@ impl Recorder {
         log_event!(self, warn, "hosts"; "Skipping discovery while paused");
     }
 
-    /// A lifecycle event was invalid.
     pub fn event_rejected(&self, error: &str) {
         self.metrics.instance.rejected_events.inc();
         log_event!(self, warn, "hosts", error; "Ignoring a lifecycle event: {error}");

@@ -39,16 +39,16 @@ use self::tracker::TrackerMetrics;
 use crate::model::{Counts, TrackerView};
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.
-const MAX_NAME: usize = 255;
+const MAX_NAME_CHARS: usize = 255;
 /// Maximum length of errors and other external text in the log, in characters.
-const MAX_TEXT: usize = 1000;
+const MAX_TEXT_CHARS: usize = 1000;
 /// Upper bounds of the histogram buckets, in seconds: calls take milliseconds, helpers seconds, queues
 /// minutes.
-const SECONDS: [f64; 17] = [
+const BUCKET_BOUNDS_SECONDS: [f64; 17] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0,
 ];
 
-/// Writes an event to the log, with its component, its message and further fields.
+/// Writes an event to the log: `log_event!(self, level, component, variables; "message"; fields)`.
 ///
 /// The component is a literal, or the name of the server that the event is about, as in the Choria Provisioner.
 /// Messages that the Choria Provisioner also writes have exactly the same text. The listed variables are escaped and
@@ -79,8 +79,8 @@ macro_rules! metric_group {
         pub(super) struct $group { $($field: $type,)+ }
 
         impl $group {
-            pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
-                Ok(Self { $($field: make.$create($name, concat!($($help),+).trim() $(, $argument)*)?,)+ })
+            pub(super) fn new(factory: &MetricFactory<'_>) -> prometheus::Result<Self> {
+                Ok(Self { $($field: factory.$create($name, concat!($($help),+).trim() $(, $argument)*)?,)+ })
             }
         }
     };
@@ -178,29 +178,31 @@ impl Recorder {
 }
 
 impl Metrics {
-    /// `elected` is the identity of this instance if it takes part in an election.
-    fn new(site: &str, elected: Option<&str>) -> prometheus::Result<Self> {
+    /// `election_identity` is `None` unless this instance takes part in an election.
+    fn new(site: &str, election_identity: Option<&str>) -> prometheus::Result<Self> {
         let registry = Registry::new();
-        let make = MetricFactory { registry: &registry, site };
+        let factory = MetricFactory { registry: &registry, site };
         process::register(&registry)?;
 
         // Counting an empty fleet creates the series of all states and reasons.
-        let servers = ServerMetrics::new(&make)?;
-        servers.count(Counts::default());
-        let tracker = TrackerMetrics::new(&make)?;
-        tracker.count(&TrackerView::default(), None, 0);
-        tracker.count_forecast(&crate::model::RenewalForecast::default());
+        let servers = ServerMetrics::new(&factory)?;
+        servers.set_gauges(Counts::default());
+        let tracker = TrackerMetrics::new(&factory)?;
+        tracker.set_gauges(&TrackerView::default(), None, 0);
+        tracker.set_forecast_gauges(&crate::model::RenewalForecast::default());
 
         Ok(Self {
             servers,
             tracker,
-            admission: AdmissionMetrics::new(&make)?,
-            calls: CallMetrics::new(&make)?,
-            steps: providers::step_counters(&make)?,
-            instance: InstanceMetrics::new(&make)?,
-            claims: ClaimMetrics::new(&make)?,
-            election: elected.map(|identity| ElectionMetrics::new(&make, identity)).transpose()?,
-            providers: ProviderMetrics::new(&make)?,
+            admission: AdmissionMetrics::new(&factory)?,
+            calls: CallMetrics::new(&factory)?,
+            steps: providers::step_counters(&factory)?,
+            instance: InstanceMetrics::new(&factory)?,
+            claims: ClaimMetrics::new(&factory)?,
+            election: election_identity
+                .map(|identity| ElectionMetrics::new(&factory, identity))
+                .transpose()?,
+            providers: ProviderMetrics::new(&factory)?,
             registry,
         })
     }
@@ -218,7 +220,7 @@ impl MetricFactory<'_> {
     }
 
     fn histogram_opts(&self, name: &str, help: &str) -> HistogramOpts {
-        HistogramOpts::from(self.opts(name, help)).buckets(SECONDS.to_vec())
+        HistogramOpts::from(self.opts(name, help)).buckets(BUCKET_BOUNDS_SECONDS.to_vec())
     }
 
     fn register<C: Collector + Clone + 'static>(&self, metric: C) -> prometheus::Result<C> {
@@ -277,10 +279,10 @@ fn set(gauge: &IntGauge, value: usize) {
 
 /// A server's name for the log.
 fn name(host: &str) -> String {
-    escape_bounded(host, MAX_NAME)
+    escape_bounded(host, MAX_NAME_CHARS)
 }
 
 /// An error or other external text for the log.
 fn text(text: &str) -> String {
-    escape_bounded(text, MAX_TEXT)
+    escape_bounded(text, MAX_TEXT_CHARS)
 }

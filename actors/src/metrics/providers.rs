@@ -3,9 +3,6 @@
 //! A *provider* is a long-running process that changes another system, such as DNS. A server's *ledger* has the state
 //! of its steps, and each `LedgerRecord` is one change of it. Labels come from the configuration and from the actions
 //! in the providers' schemas, so the number of series is bounded.
-//!
-//! In `log_event!`, the variables before the first semicolon are escaped, and those after the message become fields of
-//! the log line.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;
@@ -13,7 +10,7 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 
-const PROVIDER: &[&str] = &["provider"];
+const PROVIDER_LABEL: &[&str] = &["provider"];
 
 metric_group! {
     /// The metric families. Those without series aren't exported.
@@ -23,29 +20,29 @@ metric_group! {
         calls: IntCounterVec =
             counter_family("quartermaster_provider_calls_total", &["provider", "method", "action", "code"]),
         /// Duration of provider calls, in seconds, from sending the call to its completion
-        call_seconds: HistogramVec = histogram_family("quartermaster_provider_call_seconds", PROVIDER),
+        call_seconds: HistogramVec = histogram_family("quartermaster_provider_call_seconds", PROVIDER_LABEL),
         /// Time that calls spent in the queue before they were sent to the provider, in seconds
-        wait_seconds: HistogramVec = histogram_family("quartermaster_provider_wait_seconds", PROVIDER),
+        wait_seconds: HistogramVec = histogram_family("quartermaster_provider_wait_seconds", PROVIDER_LABEL),
         /// Calls that the provider is currently processing
-        open: IntGaugeVec = gauge_family("quartermaster_provider_open_calls", PROVIDER),
+        open: IntGaugeVec = gauge_family("quartermaster_provider_open_calls", PROVIDER_LABEL),
         /// Calls that are waiting to be sent to the provider
-        queued: IntGaugeVec = gauge_family("quartermaster_provider_queued_calls", PROVIDER),
+        queued: IntGaugeVec = gauge_family("quartermaster_provider_queued_calls", PROVIDER_LABEL),
         /// Provider processes that are ready to accept calls
-        ready: IntGaugeVec = gauge_family("quartermaster_provider_ready_processes", PROVIDER),
+        ready: IntGaugeVec = gauge_family("quartermaster_provider_ready_processes", PROVIDER_LABEL),
         /// Provider processes that crashed, or were replaced because a call could not be canceled
         restarts: IntCounterVec =
             counter_family("quartermaster_provider_restarts_total", &["provider", "why"]),
         /// Times that the provider was temporarily taken out of use, because it crashed too often or was unusable
-        failures: IntCounterVec = counter_family("quartermaster_provider_failures_total", PROVIDER),
+        failures: IntCounterVec = counter_family("quartermaster_provider_failures_total", PROVIDER_LABEL),
         /// Responses that arrived after Quartermaster had stopped waiting for the call
-        late: IntCounterVec = counter_family("quartermaster_provider_late_answers_total", PROVIDER),
+        late: IntCounterVec = counter_family("quartermaster_provider_late_answers_total", PROVIDER_LABEL),
         /// Invalid lines on the provider's standard output, and responses that match no call
-        bad_frames: IntCounterVec = counter_family("quartermaster_provider_bad_frames_total", PROVIDER),
+        bad_frames: IntCounterVec = counter_family("quartermaster_provider_bad_frames_total", PROVIDER_LABEL),
         /// Bytes read from and written to the provider's processes
         bytes: IntCounterVec =
             counter_family("quartermaster_provider_bytes_total", &["provider", "direction"]),
         /// Lines on the provider's standard error that were not logged because there were too many
-        unlogged: IntCounterVec = counter_family("quartermaster_provider_stderr_dropped_total", PROVIDER),
+        unlogged: IntCounterVec = counter_family("quartermaster_provider_stderr_dropped_total", PROVIDER_LABEL),
     }
 }
 
@@ -100,14 +97,13 @@ impl ProviderMetrics {
     }
 }
 
-/// Values of the label `result`.
-const RESULTS: [&str; 8] =
+const STEP_RESULT_LABELS: [&str; 8] =
     ["done", "failed", "skipped", "undone", "undo_failed", "left", "unknown", "given_up"];
 
-pub(super) fn step_counters(make: &MetricFactory<'_>) -> prometheus::Result<IntCounterVec> {
+pub(super) fn step_counters(factory: &MetricFactory<'_>) -> prometheus::Result<IntCounterVec> {
     let help = "Provider steps and attempts to undo them, by result. Watch `left` (an undo failed and will be \
         retried) and `unknown` (an operator must check the outcome)";
-    make.counters("quartermaster_steps_total", help, ["result"], RESULTS.map(|result| [result]))
+    factory.counters("quartermaster_steps_total", help, ["result"], STEP_RESULT_LABELS.map(|result| [result]))
 }
 
 impl Recorder {

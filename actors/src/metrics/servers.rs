@@ -3,9 +3,6 @@
 //!
 //! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so that
 //! its dashboards keep working.
-//!
-//! `log_event!` has up to three parts, separated by `;`. The first has the level, the component (a literal, or the
-//! server's name) and the variables to escape. The second is the message, and the third has further fields.
 
 use std::time::Duration;
 
@@ -63,7 +60,7 @@ metric_group! {
 }
 
 impl ServerMetrics {
-    pub(super) fn count(&self, counts: Counts) {
+    pub(super) fn set_gauges(&self, counts: Counts) {
         set(&self.waiting_nodes, counts.waiting + counts.provisioning + counts.retrying);
         set(&self.work_queue_entries, counts.waiting);
         set(&self.busy_workers, counts.provisioning);
@@ -169,12 +166,11 @@ impl Recorder {
         log_event!(self, info, host; "Confirmed {host} as a server after its restart"; took_ms = took.as_millis());
     }
 
-    /// A server was not seen in time after its restart. `others_seen` says that this instance can see restarts: it
-    /// has the fleet connection, or has seen one before. If not, it may lack the permission to see running
-    /// servers.
-    pub fn host_unconfirmed(&self, host: &str, others_seen: bool) {
+    /// A server was not seen in time after its restart. An instance `sees_restarts` if it has the fleet connection, or
+    /// has seen one before. If not, it may lack the permission to see running servers.
+    pub fn host_unconfirmed(&self, host: &str, sees_restarts: bool) {
         self.metrics.servers.unconfirmed.inc();
-        if others_seen {
+        if sees_restarts {
             log_event!(self, warn, host; "{host} was not seen as a server after its restart");
         } else {
             log_event!(self, info, host; "The restart of {host} cannot be confirmed, because no server has been seen after a restart so far");
@@ -189,7 +185,7 @@ impl Recorder {
 
     /// The number of servers per state has changed.
     pub fn fleet_counted(&self, counts: Counts) {
-        self.metrics.servers.count(counts);
+        self.metrics.servers.set_gauges(counts);
         log_event!(self, debug, "hosts"; "Counted the fleet"; waiting = counts.waiting, busy = counts.provisioning);
     }
 }

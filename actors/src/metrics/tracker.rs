@@ -67,7 +67,7 @@ metric_group! {
 
 impl TrackerMetrics {
     /// Sets the gauges that come from the renewal forecast, which summarizes the preflight checks of all servers.
-    pub(super) fn count_forecast(&self, forecast: &RenewalForecast) {
+    pub(super) fn set_forecast_gauges(&self, forecast: &RenewalForecast) {
         set(&self.outdated, forecast.outdated);
         set(&self.locked_out, forecast.locked_out);
         self.renewal_stopped.set(forecast.is_stopped.into());
@@ -79,13 +79,12 @@ impl TrackerMetrics {
     }
 
     /// Sets the gauges of the canary rollout and of expiring credentials. `now` is in Unix seconds.
-    pub(super) fn count(&self, view: &TrackerView, pause: Option<&PausedBy>, now: i64) {
+    pub(super) fn set_gauges(&self, view: &TrackerView, pause: Option<&PausedBy>, now: i64) {
         let credentials = &view.credentials;
         set(&self.unconfirmed, view.unconfirmed);
         set(&self.limit, view.limit.unwrap_or(0));
         set(&self.overdue, credentials.overdue);
         set(&self.stranded, credentials.stranded);
-        // `token_unknown` counts the servers for which the expiry of provisioning.jwt is unknown.
         set(&self.expiry_unknown, credentials.expiry_unknown + credentials.token_unknown);
         self.renewal_held.set(view.renewal_held.is_some().into());
 
@@ -113,8 +112,8 @@ impl TrackerMetrics {
 
     /// Both times are in Unix seconds.
     fn set_issuer_expiry(&self, what: &str, expires: Option<i64>, now: i64) {
-        let left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
-        self.issuer_expires.with_label_values(&[what]).set(left.map_or(f64::INFINITY, f64::from));
+        let seconds_left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
+        self.issuer_expires.with_label_values(&[what]).set(seconds_left.map_or(f64::INFINITY, f64::from));
     }
 }
 
@@ -128,9 +127,8 @@ impl Recorder {
         now: i64,
     ) {
         self.metrics.tracker.blocked.set(is_blocked.into());
-        // The number of reprovisioned servers that wait for admission, which is a gauge of `admission.rs`.
         self.pending_counted(view.pending_after_call);
-        self.metrics.tracker.count(view, pause, now);
+        self.metrics.tracker.set_gauges(view, pause, now);
     }
 
     pub(crate) fn unmonitored_counted(&self, servers: usize) {
@@ -151,7 +149,7 @@ impl Recorder {
     }
 
     pub(crate) fn forecast_counted(&self, forecast: &RenewalForecast) {
-        self.metrics.tracker.count_forecast(forecast);
+        self.metrics.tracker.set_forecast_gauges(forecast);
     }
 
     /// A preflight check shows that reprovisioning this server would fail.
