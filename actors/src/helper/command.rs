@@ -28,9 +28,9 @@ const INTERPRETERS: [&str; 12] = [
 const INLINE_OPTIONS: [&str; 3] = ["-c", "-e", "-m"];
 /// The *preloaders*: our wrappers for helpers in one language, each with that language. `provider wrap` is not one.
 const PRELOADERS: [(&str, &str); 2] = [("preload.py", "python"), ("preload.rb", "ruby")];
-/// The option of these wrappers that lists modules.
+/// The option of the preloaders that lists modules.
 const PRELOAD_OPTION: &str = "--preload=";
-/// The interpreters with which a command can start such a wrapper.
+/// The interpreters with which a command can start a preloader.
 const PRELOAD_INTERPRETERS: [&str; 4] = ["python", "platform-python", "pypy", "ruby"];
 /// Other files among the arguments may be logs or data, which change all the time.
 const CODE_EXTENSIONS: [&str; 8] = ["py", "rb", "pl", "js", "mjs", "php", "sh", "jar"];
@@ -77,16 +77,17 @@ impl HelperWords {
             let options = self.0.iter().skip(length).take_while(|word| word.starts_with(PRELOAD_OPTION));
 
             let (words, rest) = self.0.split_at_checked(length + options.count())?;
-            let is_wrap = last == "--" && words.windows(2).any(|pair| pair == ["provider", "wrap"]);
+            let is_provider_wrap = last == "--" && words.windows(2).any(|pair| pair == ["provider", "wrap"]);
             let has_helper = !rest.first()?.starts_with('-');
-            (has_helper && (language.is_some() || is_wrap)).then_some(HelperWrapper { words, language })
+            (has_helper && (language.is_some() || is_provider_wrap))
+                .then_some(HelperWrapper { words, language })
         })
     }
 
     /// The command without its wrapper.
     pub fn unwrapped(&self) -> &[String] {
-        let wrapped = self.wrapper().map_or(0, |wrapper| wrapper.words.len());
-        self.0.get(wrapped..).unwrap_or_default()
+        let wrapper_words = self.wrapper().map_or(0, |wrapper| wrapper.words.len());
+        self.0.get(wrapper_words..).unwrap_or_default()
     }
 
     /// Whether the command has a preloader, even if no helper follows it.
@@ -112,7 +113,7 @@ impl HelperWords {
     pub fn file(&self) -> PathBuf {
         let Some((program, arguments)) = self.0.split_first() else { return PathBuf::new() };
         let script = arguments.iter().find(|word| is_script(word)).filter(|_| is_interpreter(program));
-        script.map(PathBuf::from).or_else(|| in_path(program)).unwrap_or_else(|| program.into())
+        script.map(PathBuf::from).or_else(|| find_in_path(program)).unwrap_or_else(|| program.into())
     }
 
     /// The files whose changes a provider with this command only sees after a restart. There are none with a
@@ -124,13 +125,13 @@ impl HelperWords {
 
         // The executable may only start the helper, as `sudo`, `bundle` and `java` do.
         let arguments = self.0.iter().skip(1).filter(|word| !is_interpreter(word));
-        let code = arguments.filter_map(|word| {
+        let code_files = arguments.filter_map(|word| {
             let is_code = word.rsplit_once('.').is_some_and(|(_, end)| CODE_EXTENSIONS.contains(&end));
-            if is_code { Some(word.into()) } else { in_path(word) }
+            if is_code { Some(word.into()) } else { find_in_path(word) }
         });
 
         let mut files = vec![self.file()];
-        files.extend(code);
+        files.extend(code_files);
         files.dedup();
         files
     }
@@ -153,7 +154,7 @@ fn is_script(word: &str) -> bool {
     !is_interpreter(word) && Path::new(word).is_file()
 }
 
-fn in_path(word: &str) -> Option<PathBuf> {
+fn find_in_path(word: &str) -> Option<PathBuf> {
     find_program(Path::new(word), &std::env::var_os("PATH").unwrap_or_default())
 }
 

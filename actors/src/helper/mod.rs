@@ -87,7 +87,7 @@ impl HelperSettings {
     }
 
     /// How many of the slots dry runs may have.
-    fn dry_slots(&self) -> usize {
+    fn dry_run_slots(&self) -> usize {
         (self.slots.get() / 2).clamp(1, MAX_DRY_RUNS)
     }
 }
@@ -146,9 +146,7 @@ impl From<HelperError> for FailedRun {
 /// A handle to the helper runner. Cheap to clone; stays valid when the runner is restarted.
 #[derive(Clone)]
 pub struct HelperHandle {
-    /// Holds the address of the runner that is running now.
     slot: Slot<HelperRunner>,
-    /// What survives a restart of the runner: its settings, the helper or rules, and the counters and permits.
     parts: Arc<HelperParts>,
 }
 
@@ -205,12 +203,11 @@ impl HelperHandle {
         };
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;
-        let (answer, answered) = oneshot::channel();
+        let (answer, answer_receiver) = oneshot::channel();
         let attempt_span = tracing::Span::current();
         runner.do_send(QueueRun { identity, input, since: Instant::now(), attempt_span, answer });
 
-        // `answer_of` returns `None` if this runner ends or is replaced before it answers. The run is then `Lost`.
-        self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
+        self.slot.answer_of(&runner, answer_receiver).await.unwrap_or(Err(HelperError::Lost.into()))
     }
 
     /// Runs the helper for a preflight check. Real runs have priority, and the input tells the helper that this is a
@@ -224,14 +221,14 @@ impl HelperHandle {
         let _permit = self.parts.dry_run_permits.acquire().await;
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;
-        let (answer, answered) = oneshot::channel();
+        let (answer, answer_receiver) = oneshot::channel();
         runner.do_send(QueueDryRun { identity, input: Zeroizing::new(dry_run_json(input)), answer });
 
-        self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost))
+        self.slot.answer_of(&runner, answer_receiver).await.unwrap_or(Err(HelperError::Lost))
     }
 
     pub(crate) fn dry_runs_at_once(&self) -> usize {
-        self.parts.settings.dry_slots()
+        self.parts.settings.dry_run_slots()
     }
 
     /// The current state of the runner. Doesn't ask the actor and never waits for it.

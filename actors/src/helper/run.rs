@@ -25,7 +25,7 @@ use crate::rules::RulesError;
 /// How often a paused instance checks whether the provider's process is still running.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 /// How many characters of each line on a provider's standard error are kept with a failed run.
-const MAX_PROVIDER_LINE: usize = 512;
+const MAX_PROVIDER_LINE_CHARS: usize = 512;
 
 /// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of
 /// limited length and number. The timeout starts with this call.
@@ -54,13 +54,13 @@ pub async fn execute(
     };
 
     // A child of the helper may keep the pipe open after the helper's exit. A whole reply ends that wait.
-    let complete = |output: &[u8]| decode_reply(output).is_ok();
-    child::execute(&launch, &limits, orphans, input, complete, &settings.mask, log).await.map_err(|error| {
-        match error {
+    let is_complete_reply = |output: &[u8]| decode_reply(output).is_ok();
+    child::execute(&launch, &limits, orphans, input, is_complete_reply, &settings.mask, log).await.map_err(
+        |error| match error {
             RunError::Start(source) => HelperError::Start { program: settings.program.clone(), source },
             RunError::Follow(source) => HelperError::Follow { program: settings.name(), source },
-        }
-    })
+        },
+    )
 }
 
 impl HelperSettings {
@@ -142,9 +142,9 @@ pub(super) async fn provision(
 
     // `executed` is only `None` if the answer belongs to another kind of request.
     let answer = provider.call(call, None).await;
-    let done =
-        answer.map_err(|error| convert_call_error(settings, error))?.executed().ok_or(HelperError::Lost)?;
-    let reply = reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
+    let executed =
+        answer.map_err(|error| helper_error_of_call(settings, error))?.executed().ok_or(HelperError::Lost)?;
+    let reply = reply_of_outputs(&Value::Object(executed.outputs)).map_err(|source| HelperError::Reply {
         program: settings.name(),
         source,
         stderr: Vec::new(),
@@ -156,9 +156,12 @@ pub(super) async fn provision(
 ///
 /// `runner.rs` runs this beside `provision`. A call that waits for the provider's process has no timeout yet, so this
 /// is how a pause ends it. A call that a process may have received is left to finish.
-pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunStateReceiver) {
+pub(super) async fn wait_until_paused_without_process(
+    provider: &ProviderHandle,
+    mut run_state: RunStateReceiver,
+) {
     loop {
-        if run_state.wait_for(|state| !state.starts_helpers()).await.is_err() {
+        if run_state.wait_for(|state| !state.may_start_helpers()).await.is_err() {
             // The sender is gone because the process is shutting down. The owner will end this task.
             return std::future::pending().await;
         }
@@ -170,11 +173,11 @@ pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_st
     }
 }
 
-/// Converts the error of a call. One with a *host code* was raised by us, as the host of the provider's
-/// process, and not by the provider. An `Unknown` outcome means that the provider may have acted.
-pub(super) fn convert_call_error(settings: &HelperSettings, mut error: CallError) -> HelperError {
+/// An error with a *host code* was raised by us, as the host of the provider's process, and not by the provider. An
+/// `Unknown` outcome means that the provider may have acted.
+pub(super) fn helper_error_of_call(settings: &HelperSettings, mut error: CallError) -> HelperError {
     let program = settings.name();
-    let shorten = |line: String| line.chars().take(MAX_PROVIDER_LINE).collect();
+    let shorten = |line: String| line.chars().take(MAX_PROVIDER_LINE_CHARS).collect();
     let stderr = std::mem::take(&mut error.stderr).into_iter().map(shorten).collect();
     if matches!((error.outcome, error.host_code()), (CallOutcome::Unknown, Some(HostCode::Timeout))) {
         return HelperError::TimedOut { program, after: settings.timeout, stderr };

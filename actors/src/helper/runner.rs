@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use zeroize::Zeroizing;
 
-use super::run::{HelperError, convert_call_error, execute, paused_without_process, provision};
+use super::run::{HelperError, execute, helper_error_of_call, provision, wait_until_paused_without_process};
 use super::{DryRun, FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -59,7 +59,8 @@ pub struct HelperParts {
     kind: HelperKind,
     /// One permit for each caller that runs or waits. Callers hold them, so they aren't lost with the runner.
     pub(super) queue_permits: Semaphore,
-    /// The same for dry runs. There are at most half as many as there are slots, but at least one.
+    /// One permit for each dry run that runs or waits for a slot. There are at most half as many as there are slots,
+    /// but at least one.
     pub(super) dry_run_permits: Semaphore,
 }
 
@@ -73,7 +74,7 @@ impl HelperParts {
         let queue_permits = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
 
         Self {
-            dry_run_permits: Semaphore::new(settings.dry_slots()),
+            dry_run_permits: Semaphore::new(settings.dry_run_slots()),
             settings,
             run_state,
             recorder,
@@ -88,7 +89,7 @@ impl HelperParts {
     /// Fails if this instance is stopping or paused. During a pause, helpers still run while servers that we have
     /// reprovisioned need a configuration.
     fn check_not_paused(&self) -> Result<(), HelperError> {
-        if self.run_state.borrow().starts_helpers() {
+        if self.run_state.borrow().may_start_helpers() {
             Ok(())
         } else {
             Err(HelperError::Paused { program: self.settings.name() })
@@ -255,7 +256,7 @@ async fn run_and_answer(parts: &HelperParts, mut run: QueueRun, must_panic: bool
 
     let running = parts.running.enter();
     let result = tokio::select! {
-        result = perform(parts, &host, run.input, must_panic) => result,
+        result = produce_reply(parts, &host, run.input, must_panic) => result,
         () = run.answer.closed() => return,
     };
 
@@ -279,7 +280,7 @@ async fn run_and_answer(parts: &HelperParts, mut run: QueueRun, must_panic: bool
 
 /// Returns the helper's response and the lines that explain it: the end of a process's standard error, or the rules
 /// that have matched.
-async fn perform(
+async fn produce_reply(
     parts: &HelperParts,
     host: &str,
     input: RunInput,
@@ -294,7 +295,7 @@ async fn perform(
             fail_point(must_panic);
             tokio::select! {
                 reply = provision(settings, provider, host, input.into_json()) => Ok((reply?, Vec::new())),
-                () = paused_without_process(provider, parts.run_state.clone()) => {
+                () = wait_until_paused_without_process(provider, parts.run_state.clone()) => {
                     Err(HelperError::Paused { program: settings.name() })
                 }
             }
@@ -331,7 +332,7 @@ async fn dry_run(
             // A provider only receives the attributes that its schema declares. Without `dry_run` among them, it would
             // take this run for a real one, so it is not called.
             let schema =
-                declared_schema(provider).await.map_err(|error| convert_call_error(settings, error))?;
+                declared_schema(provider).await.map_err(|error| helper_error_of_call(settings, error))?;
             if let Some(why) = dry_run_obstacle(&schema) {
                 return Ok(DryRun::Withheld(why));
             }
@@ -355,7 +356,7 @@ async fn run_process(
     loop {
         let log = |line: String| {
             fail_point(must_panic);
-            parts.recorder.helper_said(host, &line);
+            parts.recorder.helper_wrote_to_stderr(host, &line);
         };
         let run = execute(settings, &parts.orphans, input, log).await;
         let result = run.and_then(|run| Ok((settings.reply_of(&run)?, run.stderr)));
