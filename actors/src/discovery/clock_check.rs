@@ -33,8 +33,6 @@ impl Discoverer {
 
         let ahead_seconds = timestamp.saturating_sub(quartermaster_common::clock::now().seconds());
         let skew = ClockSkew { host: host.clone(), ahead_seconds };
-        // `note_start` adds or removes the server, depending on its skew. It returns true if the skew is to be logged,
-        // which excludes repeated events and those beyond a rate limit.
         if skews.note_start(&skew, *ttl, Instant::now().into_std()) {
             self.settings.recorder.clock_skew_seen(&skew);
         }

@@ -34,7 +34,7 @@ use crate::metrics::Recorder;
 use crate::model::skew_table::ClockSkews;
 
 /// The component name in events of ordinary servers.
-const SERVER: &str = "server";
+const SERVER_COMPONENT: &str = "server";
 /// Mailbox capacity for events and commands. Senders count rejected messages; the next discovery finds the
 /// missed hosts.
 const MAILBOX: usize = 16_384;
@@ -73,19 +73,19 @@ pub trait SeenPort: Send + Sync {
 
 /// Sends discovery broadcasts.
 pub trait DiscoveryPort: Send + Sync {
-    /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of
+    /// Sends one broadcast and calls `on_answer` for every host as soon as it answers. Returns the number of
     /// hosts.
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>>;
+    fn broadcast(&self, on_answer: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>>;
     /// Completes when a connection to the broker is established.
     fn connected(&self) -> Boxed<()>;
 }
 
 impl DiscoveryPort for LinkHandle {
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>> {
+    fn broadcast(&self, on_answer: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>> {
         let handle = self.clone();
         Box::pin(async move {
             let discovered = handle.discover(move |identity| {
-                each(identity);
+                on_answer(identity);
                 Ok(())
             });
             discovered.await.map(|discovered| discovered.found)
@@ -112,7 +112,6 @@ pub struct DiscoverySettings {
     pub link: Arc<dyn DiscoveryPort>,
     /// Receives the discovered hosts.
     pub seen: Arc<dyn SeenPort>,
-    /// Whether the instance may work. Its `admits` is false while the instance is paused or shutting down.
     pub run_state: RunStateReceiver,
     /// Receives events for the log and the metrics.
     pub recorder: Recorder,
@@ -163,13 +162,13 @@ impl Discoverer {
 
         let seen = Arc::clone(&self.settings.seen);
         let recorder = self.settings.recorder.clone();
-        let each = Arc::new(move |identity| {
+        let on_answer = Arc::new(move |identity| {
             if seen.noticed(SeenHost::Answered(identity)).is_err() {
                 recorder.sighting_dropped("discovery");
             }
         });
 
-        let broadcast = self.settings.link.broadcast(each).into_actor(self);
+        let broadcast = self.settings.link.broadcast(on_answer).into_actor(self);
         ctx.spawn(broadcast.map(move |result, me, ctx| {
             let ok = result.is_ok();
             match result {
@@ -181,18 +180,18 @@ impl Discoverer {
     }
 
     /// Starts a discovery whenever the run state changes and the instance may work, for example after a pause.
-    fn watch(&self, ctx: &mut Context<Self>) {
+    fn watch_run_state(&self, ctx: &mut Context<Self>) {
         let mut run_state = self.settings.run_state.clone();
         let changed = async move { run_state.changed().await.is_ok() };
-        ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
-            if !alive {
+        ctx.spawn(changed.into_actor(self).map(|is_sender_alive, me, ctx| {
+            if !is_sender_alive {
                 return;
             }
 
             if me.settings.run_state.borrow_and_update().admits() {
                 me.apply_input(DiscoveryInput::Requested("resumed"), ctx);
             }
-            me.watch(ctx);
+            me.watch_run_state(ctx);
         }));
     }
 
@@ -211,7 +210,7 @@ impl Actor for Discoverer {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
-        self.watch(ctx);
+        self.watch_run_state(ctx);
         self.watch_link(ctx);
         self.apply_input(DiscoveryInput::Due, ctx);
     }
@@ -255,7 +254,7 @@ impl Handler<EventArrived> for Discoverer {
         // The event may be forged, or others may have been lost, so the plan brings the next discovery
         // forward.
         if matches!(seen, SeenHost::Started(..)) {
-            let is_due_sooner = self.plan.note_start();
+            let is_due_sooner = self.plan.note_startup_event();
             if is_due_sooner {
                 self.set_timer(ctx);
             }
@@ -284,15 +283,17 @@ enum EventRefused {
 /// provisioning mode.
 fn read_event(bytes: &[u8], component: &str) -> Result<Option<(SeenHost, Event)>, EventRefused> {
     let event = event::decode(bytes)?;
-    let provisioning = event.component == component;
+    let is_in_provisioning_mode = event.component == component;
 
     let seen = match event.kind {
-        EventKind::Startup if provisioning => {
+        EventKind::Startup if is_in_provisioning_mode => {
             let mut digest = DefaultHasher::new();
             event.id.hash(&mut digest);
             Some(SeenHost::Started(Identity::parse(&event.identity)?, digest.finish(), event.timestamp))
         }
-        EventKind::Startup | EventKind::Alive if !provisioning && event.component == SERVER => {
+        EventKind::Startup | EventKind::Alive
+            if !is_in_provisioning_mode && event.component == SERVER_COMPONENT =>
+        {
             Some(SeenHost::Serves(Identity::parse(&event.identity)?))
         }
         _ => None,

@@ -44,7 +44,7 @@ pub(super) struct DiscoveryPlan {
     interval: Duration,
     is_running: bool,
     /// The reason of the first request that is waiting for a discovery.
-    requested: Option<&'static str>,
+    requested_cause: Option<&'static str>,
     failures: u32,
     last_start: Option<Instant>,
     due: Instant,
@@ -53,7 +53,7 @@ pub(super) struct DiscoveryPlan {
 impl DiscoveryPlan {
     /// Schedules the first discovery immediately, then one every `interval`.
     pub(super) const fn new(interval: Duration, now: Instant) -> Self {
-        Self { interval, is_running: false, requested: None, failures: 0, last_start: None, due: now }
+        Self { interval, is_running: false, requested_cause: None, failures: 0, last_start: None, due: now }
     }
 
     /// When [`DiscoveryInput::Due`] is due next.
@@ -62,28 +62,28 @@ impl DiscoveryPlan {
     }
 
     /// Handles the startup event of a server. Returns true if [`Self::due`] is earlier now.
-    pub(crate) fn note_start(&mut self) -> bool {
+    pub(crate) fn note_startup_event(&mut self) -> bool {
         let Some(last_start) = self.last_start else { return false };
 
         let due = last_start + self.interval / STARTUP_INTERVAL_DIVISOR;
-        let sooner = due < self.due;
+        let is_sooner = due < self.due;
         self.due = self.due.min(due);
-        sooner
+        is_sooner
     }
 
-    /// Handles an input and returns what to do. `paused` means that no discovery may start.
-    pub(super) fn handle(&mut self, input: DiscoveryInput, paused: bool, now: Instant) -> Effect {
+    /// Handles an input and returns what to do. `is_paused` means that no discovery may start.
+    pub(super) fn handle(&mut self, input: DiscoveryInput, is_paused: bool, now: Instant) -> Effect {
         match input {
             DiscoveryInput::Due if now < self.due => return Effect::Nothing,
             DiscoveryInput::Due => {
                 self.due = now + self.interval;
-                if paused {
+                if is_paused {
                     return Effect::ReportPaused;
                 }
-                self.requested.get_or_insert("interval");
+                self.requested_cause.get_or_insert("interval");
             }
             DiscoveryInput::Requested(cause) => {
-                self.requested.get_or_insert(cause);
+                self.requested_cause.get_or_insert(cause);
             }
             DiscoveryInput::Ended { ok } => {
                 self.is_running = false;
@@ -97,11 +97,11 @@ impl DiscoveryPlan {
             }
         }
 
-        if self.is_running || paused {
+        if self.is_running || is_paused {
             return Effect::Nothing;
         }
 
-        let Some(cause) = self.requested.take() else { return Effect::Nothing };
+        let Some(cause) = self.requested_cause.take() else { return Effect::Nothing };
         self.is_running = true;
         self.last_start = Some(now);
         Effect::Start(cause)
