@@ -31,14 +31,11 @@ const MAX_COMMANDS: usize = 32;
 const MAX_QUERIES: usize = 64;
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait before subscribing again after an error.
-const SUBSCRIBE_AGAIN: Duration = Duration::from_secs(1);
-/// The longest text in a header.
-const MAX_HEADER: usize = 300;
+const SUBSCRIBE_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const MAX_HEADER_CHARS: usize = 300;
 
-/// The header with the description of an error.
-const ERROR: &str = "Nats-Service-Error";
-/// The header with the code of an error.
-const ERROR_CODE: &str = "Nats-Service-Error-Code";
+const ERROR_HEADER: &str = "Nats-Service-Error";
+const ERROR_CODE_HEADER: &str = "Nats-Service-Error-Code";
 
 /// What a request is addressed to.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +87,7 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
         };
 
         tracing::warn!(component = "control", "The control service could not subscribe: {why}");
-        tokio::time::sleep(SUBSCRIBE_AGAIN).await;
+        tokio::time::sleep(SUBSCRIBE_AGAIN_AFTER).await;
     }
 
     Err("the connection to the broker was closed permanently".to_owned())
@@ -104,11 +101,12 @@ impl RequestServer {
         let mut queries = Requests::new();
 
         let ServiceSettings { name, prefix, instance, endpoints, .. } = &self.service.settings;
-        for (number, endpoint) in endpoints.iter().enumerate() {
-            let everybody = format!("{prefix}.{}", endpoint.name);
-            for subject in [format!("{everybody}.{instance}"), everybody] {
+        for (endpoint_index, endpoint) in endpoints.iter().enumerate() {
+            let all_instances_subject = format!("{prefix}.{}", endpoint.name);
+            for subject in [format!("{all_instances_subject}.{instance}"), all_instances_subject] {
                 let requests = session.subscribe(subject).await?;
-                let requests = requests.map(move |request| (Target::Endpoint(number), request)).boxed();
+                let requests =
+                    requests.map(move |request| (Target::Endpoint(endpoint_index), request)).boxed();
                 match endpoint.kind {
                     EndpointKind::Command => commands.push(requests),
                     EndpointKind::Query => queries.push(requests),
@@ -136,7 +134,7 @@ impl RequestServer {
         futures::join!(
             self.answer_queue(commands, session),
             self.answer_queue(queries, session),
-            self.check_permissions(session.as_ref()),
+            self.warn_if_open_to_all(session.as_ref()),
         );
         std::future::pending::<()>().await;
     }
@@ -145,7 +143,7 @@ impl RequestServer {
     ///
     /// The test publishes from an anonymous connection to a random subject below that one, so it runs no command. An
     /// unlisted service doesn't need the test, because its handler checks each caller.
-    async fn check_permissions(&self, session: &dyn Session) {
+    async fn warn_if_open_to_all(&self, session: &dyn Session) {
         if !self.service.is_listed {
             return;
         }
@@ -155,9 +153,9 @@ impl RequestServer {
             return;
         };
 
-        let open = session.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
-        self.service.state.send_modify(|state| state.open_to_all = open);
-        if open {
+        let is_open = session.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
+        self.service.state.send_modify(|state| state.open_to_all = is_open);
+        if is_open {
             tracing::warn!(component = "control", "{OPEN_TO_ALL}");
         }
     }
@@ -170,7 +168,7 @@ impl RequestServer {
             {
                 tracing::warn!(
                     component = "control",
-                    reply = escape_bounded(reply, MAX_HEADER),
+                    reply = escape_bounded(reply, MAX_HEADER_CHARS),
                     "Ignored a request whose reply subject is not an inbox: it must begin with _INBOX. or _INBOX_"
                 );
                 continue;
@@ -181,15 +179,17 @@ impl RequestServer {
                     let response = self.service.report(operation);
                     respond(session.as_ref(), request.reply, EndpointReply::Answer(response)).await;
                 }
-                Target::Endpoint(number) => self.start_request(number, request, session).await,
+                Target::Endpoint(endpoint_index) => {
+                    self.start_request(endpoint_index, request, session).await
+                }
             }
         }
     }
 
     /// Starts a task that handles a request, or rejects it if there are too many.
-    async fn start_request(&self, number: usize, request: RawMessage, session: &Arc<dyn Session>) {
+    async fn start_request(&self, endpoint_index: usize, request: RawMessage, session: &Arc<dyn Session>) {
         let ServiceSettings { endpoints, handler, busy, .. } = &self.service.settings;
-        let Some(endpoint) = endpoints.get(number) else { return };
+        let Some(endpoint) = endpoints.get(endpoint_index) else { return };
 
         let limit = match endpoint.kind {
             EndpointKind::Command => &self.commands,
@@ -198,7 +198,11 @@ impl RequestServer {
             EndpointKind::Query => &self.queries,
         };
         let Ok(permit) = Arc::clone(limit).try_acquire_owned() else {
-            self.service.count_request(number, Duration::ZERO, Some("too many open requests".to_owned()));
+            self.service.count_request(
+                endpoint_index,
+                Duration::ZERO,
+                Some("too many open requests".to_owned()),
+            );
             return respond(session.as_ref(), request.reply, busy.clone()).await;
         };
 
@@ -220,7 +224,7 @@ impl RequestServer {
                 EndpointReply::Answer(_) => None,
                 EndpointReply::Fault { status, text, .. } => Some(format!("{status}:{text}")),
             };
-            in_progress.service.count_request(number, began.elapsed(), error);
+            in_progress.service.count_request(endpoint_index, began.elapsed(), error);
 
             respond(session.as_ref(), request.reply, response).await;
             // Flush before the request counts as done: the process may be waiting for that in order to exit.
@@ -280,7 +284,10 @@ async fn respond(session: &dyn Session, to: Option<String>, response: EndpointRe
     let (headers, payload) = match response {
         EndpointReply::Answer(payload) => (Vec::new(), payload),
         EndpointReply::Fault { status, text, body } => {
-            let headers = vec![(ERROR, escape_bounded(&text, MAX_HEADER)), (ERROR_CODE, status.to_string())];
+            let headers = vec![
+                (ERROR_HEADER, escape_bounded(&text, MAX_HEADER_CHARS)),
+                (ERROR_CODE_HEADER, status.to_string()),
+            ];
             (headers, body)
         }
     };
@@ -311,7 +318,7 @@ impl ServiceOperation {
     }
 }
 
-/// The response to a [`ServiceOperation`]. The verb decides which of the optional fields are set.
+/// The response to a [`ServiceOperation`]. The operation decides which of the optional fields are set.
 #[derive(Serialize)]
 struct ServiceReport<'a> {
     r#type: &'static str,
