@@ -75,7 +75,7 @@ impl RunState {
 
     /// The value of the gauge `choria_provisioner_paused`. Choria Provisioner also reports an instance on standby
     /// as paused.
-    fn shows_paused(&self) -> bool {
+    fn is_reported_as_paused(&self) -> bool {
         self.paused.is_some() || !self.is_responsible()
     }
 
@@ -95,7 +95,7 @@ impl RunState {
     }
 
     /// Whether helpers may be started.
-    pub(crate) fn starts_helpers(&self) -> bool {
+    pub(crate) fn may_start_helpers(&self) -> bool {
         if self.ending {
             return false;
         }
@@ -104,7 +104,7 @@ impl RunState {
 
     /// Whether an attempt may be completed for a server that is between `configure` and its restart. A pause
     /// doesn't prevent that.
-    pub(crate) fn finishes(&self) -> bool {
+    pub(crate) fn may_finish_attempts(&self) -> bool {
         self.is_responsible() && !self.draining
     }
 
@@ -174,7 +174,7 @@ pub struct ControlHandle {
 impl ControlHandle {
     /// A pause is stored in `journal`, so that it survives a restart of the process.
     pub fn new(state: Arc<watch::Sender<RunState>>, recorder: Recorder, journal: JournalHandle) -> Self {
-        recorder.paused(state.borrow().shows_paused());
+        recorder.paused(state.borrow().is_reported_as_paused());
         Self { state, recorder, journal, send_times: Arc::default() }
     }
 
@@ -190,12 +190,12 @@ impl ControlHandle {
     fn change(&self, change: impl FnOnce(&mut RunState)) {
         self.state.send_if_modified(|state| {
             let before = state.clone();
-            let was_paused = state.shows_paused();
+            let was_paused = state.is_reported_as_paused();
             change(state);
 
             // Record this while the state is locked, so that the metrics always show the last change.
             self.recorder.draining(state.draining);
-            if state.shows_paused() != was_paused {
+            if state.is_reported_as_paused() != was_paused {
                 self.recorder.paused(!was_paused);
             }
             *state != before
@@ -286,9 +286,9 @@ mod tests {
         let standby = RunState { leading: false, ..RunState::working() };
         assert!(standby.is_paused() && !standby.admits());
         let draining = RunState { draining: true, ..RunState::working() };
-        assert!(!draining.is_paused() && !draining.admits() && draining.starts_helpers());
+        assert!(!draining.is_paused() && !draining.admits() && draining.may_start_helpers());
         let ending = RunState { ending: true, ..draining };
-        assert!(!ending.is_paused() && !ending.admits() && !ending.starts_helpers());
+        assert!(!ending.is_paused() && !ending.admits() && !ending.may_start_helpers());
     }
 
     #[tokio::test(start_paused = true)]
@@ -304,6 +304,6 @@ mod tests {
         tokio::time::advance(Duration::from_secs(44)).await;
         assert!(!leader.has_lapsed());
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(leader.has_lapsed() && !leader.admits() && !leader.starts_helpers());
+        assert!(leader.has_lapsed() && !leader.admits() && !leader.may_start_helpers());
     }
 }

@@ -104,7 +104,7 @@ fn nothing_a_stranger_sends_can_begin_a_line_or_move_the_cursor() {
         recorder.event_rejected(evil);
         recorder.link_event(&LinkEvent::ReplyRejected { host: owned(), reason: owned() });
         recorder.link_event(&LinkEvent::ConnectionChanged { connected: false, detail: owned() });
-        recorder.helper_said(evil, evil);
+        recorder.helper_wrote_to_stderr(evil, evil);
         recorder.helper_ended(evil, SOON, SOON, Some(evil));
         recorder.attempt_ended(evil, &failed, 1, SOON, Some(SOON));
         recorder.attempt_ended(evil, &deferred, 1, SOON, Some(SOON));
