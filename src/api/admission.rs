@@ -20,18 +20,17 @@ use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
 use super::change::{ChangeEffect, Reason};
-use super::operation::{Button, ButtonPlace, Operation, bad};
+use super::operation::{Button, ButtonPlace, Operation, bad_input};
 use super::operations::{NoFields, identity};
 use super::{ApiContext, ApiError};
 
 /// The default number of machines that an ephemeral invitation admits.
 const EPHEMERAL_USES: u32 = 1_000_000;
 const MAX_LABELS: usize = 32;
-/// Maximum length of a label with its name, in bytes.
-const MAX_LABEL: usize = 256;
+const MAX_LABEL_BYTES: usize = 256;
 /// Maximum number of invitations in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 100;
-const UNPROTECTED: &str = "giving any name to any machine that claims it: add an `admission` section to its \
+const WITHOUT_ADMISSION: &str = "giving any name to any machine that claims it: add an `admission` section to its \
     configuration, or a `fleet` section without `duplicates: allow`; see docs/admission.md";
 
 pub(super) fn operations() -> [Operation; 4] {
@@ -165,7 +164,7 @@ pub(crate) fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
 
 impl ApiContext {
     pub(super) fn admissions(&self) -> Result<&Admissions, ApiError> {
-        self.tracker.store.admissions().ok_or_else(|| ApiError::not_now(UNPROTECTED))
+        self.tracker.store.admissions().ok_or_else(|| ApiError::not_now(WITHOUT_ADMISSION))
     }
 }
 
@@ -176,7 +175,7 @@ impl From<OrderError> for ApiError {
 }
 
 /// Waits until a change is on disk, and returns its effect, which says if it could not be saved.
-pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
+pub(super) async fn wait_until_saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
     ChangeEffect::from(changed).unsaved_if(!admissions.saved().await)
 }
 
@@ -184,13 +183,15 @@ pub(super) fn check_pattern(pattern: &str) -> Result<(), ApiError> {
     if Identity::is_pattern(pattern) {
         return Ok(());
     }
-    bad("/name", "invalid name pattern: use a host name, with `*` as a wildcard")
+    bad_input("/name", "invalid name pattern: use a host name, with `*` as a wildcard")
 }
 
 pub(super) fn machine_key(text: &str) -> Result<MachineKey, ApiError> {
     match MachineKey::parse(text) {
         Some(key) => Ok(key),
-        None => bad("/key", "the key must be a complete fingerprint: `SHA256:` followed by 43 characters"),
+        None => {
+            bad_input("/key", "the key must be a complete fingerprint: `SHA256:` followed by 43 characters")
+        }
     }
 }
 
@@ -200,24 +201,24 @@ fn parse_label(text: &str) -> Option<(&str, &str)> {
 
     let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    let is_valid = is_name && !value.contains(char::is_control) && text.len() <= MAX_LABEL;
+    let is_valid = is_name && !value.contains(char::is_control) && text.len() <= MAX_LABEL_BYTES;
     is_valid.then_some((name, value))
 }
 
 fn parse_labels(texts: &[String]) -> Result<Labels, ApiError> {
     let usage = format!(
-        "specify up to {MAX_LABELS} labels as NAME=VALUE, each at most {MAX_LABEL} bytes long; a name may only \
+        "specify up to {MAX_LABELS} labels as NAME=VALUE, each at most {MAX_LABEL_BYTES} bytes long; a name may only \
          contain letters, digits and `_`"
     );
     if texts.len() > MAX_LABELS {
-        return bad("/labels", usage);
+        return bad_input("/labels", usage);
     }
 
     let mut labels = Labels::new();
     for text in texts {
-        let Some((name, value)) = parse_label(text) else { return bad("/labels", usage) };
+        let Some((name, value)) = parse_label(text) else { return bad_input("/labels", usage) };
         if labels.insert(name.to_owned(), value.to_owned()).is_some() {
-            return bad("/labels", format!("the label `{name}` is set twice"));
+            return bad_input("/labels", format!("the label `{name}` is set twice"));
         }
     }
     Ok(labels)
@@ -231,15 +232,15 @@ async fn invite(
     let InviteRequest { name: pattern, uses, valid_for, labels: texts, ephemeral, digest } = request;
     check_pattern(&pattern)?;
     let seconds = match parse_duration(valid_for.as_deref().unwrap_or("1h")).map(|time| time.as_secs()) {
-        Ok(0) => return bad("/valid_for", "the duration must be at least one second"),
+        Ok(0) => return bad_input("/valid_for", "the duration must be at least one second"),
         Ok(seconds) => i64::try_from(seconds).unwrap_or(i64::MAX),
-        Err(error) => return bad("/valid_for", error.to_string()),
+        Err(error) => return bad_input("/valid_for", error.to_string()),
     };
 
     // A requester who sends a digest has generated the secret, and needs no file from us.
     let (file, digest) = match digest.as_deref().map(InvitationDigest::parse) {
         Some(Some(digest)) => (None, digest),
-        Some(None) => return bad("/digest", "the digest must be 64 hexadecimal digits"),
+        Some(None) => return bad_input("/digest", "the digest must be 64 hexadecimal digits"),
         None => {
             let (file, digest) = invitation_file();
             (Some(file), digest)
@@ -263,8 +264,8 @@ async fn invite(
         return Err(ApiError::not_now(state));
     }
 
-    // If all instances were asked, only the one that reprovisions servers acts. Otherwise each instance would
-    // generate a secret of its own.
+    // If all instances were asked, only the one that reprovisions servers acts. Otherwise each instance would generate
+    // a different secret.
     if file.is_some() && reason.is_for_all && !api.tracker.store.is_responsible() {
         return Ok(false.into());
     }
@@ -275,7 +276,7 @@ async fn invite(
         admissions.invite(&digest, invitation).await?
     };
     let invited = Some(NewInvitation { invitation, file: file.map(|file| file.to_string()) });
-    Ok(ChangeEffect { invited, ..saved(admissions, true).await })
+    Ok(ChangeEffect { invited, ..wait_until_saved(admissions, true).await })
 }
 
 async fn invitations(api: Arc<ApiContext>, _: NoFields) -> Result<InvitationsReport, ApiError> {
@@ -298,17 +299,17 @@ async fn uninvite(
             api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
             admissions.invitations().into_iter().map(|invitation| invitation.id).collect()
         }
-        _ => return bad("/id", "specify either `id` or `all`"),
+        _ => return bad_input("/id", "specify either `id` or `all`"),
     };
 
     let mut has_changed = false;
     for id in ids {
         let Some(was_valid) = admissions.uninvite(&id).await? else {
-            return bad("/id", "no invitation has this ID: list them with `quartermaster invitations`");
+            return bad_input("/id", "no invitation has this ID: list them with `quartermaster invitations`");
         };
         has_changed |= was_valid;
     }
-    Ok(saved(admissions, has_changed).await)
+    Ok(wait_until_saved(admissions, has_changed).await)
 }
 
 async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
@@ -323,7 +324,7 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     }
     let has_both_or_neither = key.is_some() == request.without_key;
     if has_both_or_neither {
-        return bad(
+        return bad_input(
             "/key",
             format!("specify either `key` or `without_key`: `quartermaster host {name}` shows the key"),
         );
@@ -335,11 +336,11 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     let mut order = Acceptance::default();
     order.key.clone_from(&key);
     order.labels = labels;
-    // A server that has got credentials under this name may keep running after it has lost the name.
+    // A server that has received credentials under this name may keep running after it has lost the name.
     order.is_in_use = api.tracker.store.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
     api.tracker.store.snapshots().discard_reply(&name);
-    let mut effect = saved(admissions, has_changed).await;
+    let mut effect = wait_until_saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);
     }

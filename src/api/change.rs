@@ -28,7 +28,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 
-use super::operation::bad;
+use super::operation::bad_input;
 use super::report::{RunStateView, run_state_view};
 use super::{ApiContext, ApiError, ForgetPreview, NewInvitation, RequestFields};
 
@@ -38,8 +38,8 @@ pub(crate) const MAX_WHO: usize = 200;
 /// How long a change waits for the previous one.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-const UNSAVED: &str = "the change is in effect, but could not be saved to disk, so a restart of this instance would \
-    lose it: check `state_dir` and its disk";
+const UNSAVED_WARNING: &str = "the change is in effect, but could not be saved to disk, so a restart of this \
+    instance would lose it: check `state_dir` and its disk";
 
 /// How a change was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,10 +93,13 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, ApiError>
     let text = value.as_str().unwrap_or_default().trim();
 
     if text.is_empty() {
-        return bad(&at, "this field is required, because every change is logged with a name and a reason");
+        return bad_input(
+            &at,
+            "this field is required, because every change is logged with a name and a reason",
+        );
     }
     if text.chars().any(char::is_control) {
-        return bad(&at, "the value must not contain a line break or another control character");
+        return bad_input(&at, "the value must not contain a line break or another control character");
     }
     Ok(text.to_owned())
 }
@@ -122,7 +125,7 @@ impl ChangeEffect {
     /// Marks the change as one that a restart would lose, if `is_unsaved`.
     pub(super) fn unsaved_if(mut self, is_unsaved: bool) -> Self {
         if is_unsaved {
-            let warnings = [Some(UNSAVED.to_owned()), self.warning.take()];
+            let warnings = [Some(UNSAVED_WARNING.to_owned()), self.warning.take()];
             self.warning = Some(warnings.into_iter().flatten().collect::<Vec<_>>().join("; "));
             self.unsaved = true;
         }
@@ -229,8 +232,8 @@ impl ApiContext {
             return Ok(self.change_report(operation, host, result?));
         }
 
-        let detail = detail(fields, result.as_ref().ok());
-        self.note_request(
+        let detail = audit_detail(fields, result.as_ref().ok());
+        self.log_and_audit(
             AuditedRequest { operation, via, who, why, host: host.clone(), cause, detail },
             outcome,
         )
@@ -247,7 +250,7 @@ impl ApiContext {
 
     /// Waits for the journal, and returns whether its disk has failed or doesn't respond.
     pub(super) async fn is_journal_failing(&self) -> bool {
-        tokio::time::timeout(WRITE_LIMIT, self.journal.fails_to_flush()).await.unwrap_or(true)
+        tokio::time::timeout(WRITE_TIMEOUT, self.journal.fails_to_flush()).await.unwrap_or(true)
     }
 
     /// Logs and audits a change that was denied, because the requester only has the role of a reader. The fields
@@ -271,10 +274,10 @@ impl ApiContext {
             cause: selection_cause(fields).as_deref().map(bounded),
             detail: None,
         };
-        self.note_request(request, "forbidden").await;
+        self.log_and_audit(request, "forbidden").await;
     }
 
-    async fn note_request(&self, request: AuditedRequest, outcome: &'static str) {
+    async fn log_and_audit(&self, request: AuditedRequest, outcome: &'static str) {
         let AuditedRequest { operation, via, who, why, host, cause, detail } = request;
         let id = uuid::Uuid::new_v4().to_string();
         let via = via.as_str();
@@ -377,7 +380,7 @@ fn selection_cause(fields: &RequestFields) -> Option<String> {
 
 /// What a change has granted or canceled, such as a name for the machine with a host key, or an invitation with
 /// which new machines join. `effect` is `None` if the change has failed.
-fn detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<String> {
+fn audit_detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<String> {
     let mut parts = Vec::new();
     if let Some(key) = text_field(fields, "key") {
         parts.push(format!("key {}", key.escape_debug()));
@@ -437,8 +440,7 @@ pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
     format!("{tried}{decide}{repeat}")
 }
 
-/// File name in `state_dir`.
-const FILE: &str = "audit.log";
+const AUDIT_FILE: &str = "audit.log";
 /// Version of the records' format. Records without a version have the same fields. The file is only appended to,
 /// never read.
 const FORMAT: u64 = 2;
@@ -447,7 +449,7 @@ const MODE: u32 = 0o640;
 /// Maximum number of records being published at a time. Further records are not published, and a warning is logged.
 const MAX_PUBLISHING: usize = 64;
 /// How long a change waits for its record to be written. After that, writing continues in the background.
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Audit record of a requested change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -500,7 +502,7 @@ pub struct Audit {
 impl Audit {
     /// Without `state_dir`, no file is written. Without a publisher, nothing is published.
     pub fn new(state_dir: Option<&Path>, publisher: Option<AuditPublisher>) -> Self {
-        let file = state_dir.map(|dir| dir.join(FILE));
+        let file = state_dir.map(|dir| dir.join(AUDIT_FILE));
         Self { file, publisher, permits: Arc::new(Semaphore::new(MAX_PUBLISHING)) }
     }
 
@@ -516,11 +518,11 @@ impl Audit {
         if let Some(file) = self.file.clone() {
             let path = file.display().to_string();
             let write = spawn_blocking(move || append(&file, json));
-            let why = match tokio::time::timeout(WRITE_LIMIT, write).await {
+            let why = match tokio::time::timeout(WRITE_TIMEOUT, write).await {
                 Ok(Ok(Ok(()))) => return,
                 Ok(Ok(Err(error))) => error.to_string(),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("the write took longer than {WRITE_LIMIT:?}"),
+                Err(_) => format!("the write took longer than {WRITE_TIMEOUT:?}"),
             };
             tracing::error!(
                 component = "control",

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::client::{InstanceReply, append_pages, first_page_request};
-use super::operation::{bad, encoded, typed};
+use super::operation::{bad_input, encoded, parse_request};
 use super::{
     ApiContext, ApiError, ChangeReport, HealthSummary, HostReport, HostsReport, InstanceReports, Operation,
     OperationFuture, Peers, RequestFields, StatusReply, Via,
@@ -59,10 +59,9 @@ pub(crate) fn run_for_cluster(
 }
 
 impl ClusterRequest {
-    /// The response of this instance.
-    async fn own<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+    async fn own_response<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         let response = self.operation.run(&self.api, self.fields.clone(), Via::Web).await?;
-        serde_json::from_slice(&response).or_else(|error| bad("", error.to_string()))
+        serde_json::from_slice(&response).or_else(|error| bad_input("", error.to_string()))
     }
 
     /// Decodes the reply of another instance. An error counts as a missing reply, unless it says that the server is
@@ -70,13 +69,12 @@ impl ClusterRequest {
     fn read<T: DeserializeOwned>(&self, reply: &InstanceReply) -> Option<T> {
         let response = reply.body.as_ref().ok().and_then(|body| T::deserialize(body).ok());
         if response.is_none() && !reply.is_unknown_host() && !reply.is_committed() {
-            self.peers.missed(reply.instance.clone());
+            self.peers.note_silent(reply.instance.clone());
         }
         response
     }
 
-    /// The responses of the other instances to a query.
-    async fn others<T: DeserializeOwned>(&self, operation: &'static str) -> Vec<T> {
+    async fn peer_responses<T: DeserializeOwned>(&self, operation: &'static str) -> Vec<T> {
         let replies = self.peers.ask_all(operation, &self.fields, false).await;
         replies.iter().filter_map(|reply| self.read(reply)).collect()
     }
@@ -84,15 +82,15 @@ impl ClusterRequest {
     async fn status(&self) -> Result<StatusReply, ApiError> {
         // Instances that share the work are listed in `claims`. A new one must be found before we ask.
         let claims = (self.api.cluster)().claims;
-        self.peers.look_for(claims.map_or_default(|claims| claims.members));
+        self.peers.expect_members(claims.map_or_default(|claims| claims.members));
 
-        let others: Vec<StatusReply> = self.others("status").await;
+        let others: Vec<StatusReply> = self.peer_responses("status").await;
         // An instance that was too busy to describe its servers is reported like one that did not respond.
         for busy in others.iter().filter(|other| other.overview.is_none()) {
-            self.peers.missed(busy.status.instance.clone());
+            self.peers.note_silent(busy.status.instance.clone());
         }
 
-        let mut reply: StatusReply = self.own().await?;
+        let mut reply: StatusReply = self.own_response().await?;
         let overview = joined_overview(&reply, &others);
         reply.status.fleet.own = Some(reply.status.fleet.counts);
         reply.status.fleet.counts = overview.counts;
@@ -104,16 +102,16 @@ impl ClusterRequest {
     }
 
     async fn overview(&self) -> Result<FleetOverview, ApiError> {
-        let others: Vec<StatusReply> = self.others("status").await;
-        let overview = Some(self.own().await?);
+        let others: Vec<StatusReply> = self.peer_responses("status").await;
+        let overview = Some(self.own_response().await?);
         let own =
             StatusReply { status: self.api.status(), overview, others: Vec::new(), health_summary: None };
         Ok(joined_overview(&own, &others))
     }
 
     async fn hosts(&self) -> Result<HostsReport, ApiError> {
-        let mut own: HostsReport = self.own().await?;
-        let query: HostQuery = typed(self.fields.clone())?;
+        let mut own: HostsReport = self.own_response().await?;
+        let query: HostQuery = parse_request(self.fields.clone())?;
 
         let names = self.peers.names().await;
         let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
@@ -137,11 +135,12 @@ impl ClusterRequest {
 
     /// The state from the instance that knows most about the server, with the history from all of them.
     async fn host(&self) -> Result<HostReport, ApiError> {
-        let own = self.own::<HostReport>().await;
-        if own.as_ref().is_err_and(is_final) {
+        let own = self.own_response::<HostReport>().await;
+        if own.as_ref().is_err_and(ends_request) {
             return own;
         }
-        let mut reports: Vec<HostReport> = own.iter().cloned().chain(self.others("host").await).collect();
+        let mut reports: Vec<HostReport> =
+            own.iter().cloned().chain(self.peer_responses("host").await).collect();
 
         let mut history: Vec<_> =
             reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
@@ -162,7 +161,7 @@ impl ClusterRequest {
     /// Only one instance reprovisions servers. If that is another instance, the response is its report, or else has
     /// its error as a warning.
     async fn reprovision(&self) -> Result<ChangeReport, ApiError> {
-        let mut own: ChangeReport = self.own().await?;
+        let mut own: ChangeReport = self.own_response().await?;
         let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
         if own.reprovision.is_some() || cancels {
             return Ok(own);
@@ -184,14 +183,14 @@ impl ClusterRequest {
 
     /// Makes a change on every instance that knows the servers. Each instance writes its own audit record.
     async fn change(&self) -> Result<ChangeReport, ApiError> {
-        let mut result = self.own::<ChangeReport>().await;
-        if result.as_ref().is_err_and(is_final) {
+        let mut result = self.own_response::<ChangeReport>().await;
+        if result.as_ref().is_err_and(ends_request) {
             return result;
         }
 
         for reply in self.peers.ask_all(self.operation.name, &self.fields, true).await {
-            // A success anywhere wins. Otherwise "try again in a moment" from the instance that has the
-            // server says more than our "unknown".
+            // A success on any instance wins. Otherwise `Committed`, from the instance that has the server, says more
+            // than our `UnknownHost`.
             result = match (result, self.read::<ChangeReport>(&reply)) {
                 (Err(ApiError::UnknownHost { name }), None) if reply.is_committed() => {
                     Err(ApiError::Committed { name })
@@ -210,7 +209,7 @@ impl ClusterRequest {
 
 /// Whether an error of this instance ends the request. A server that it doesn't know may be known to another
 /// one.
-fn is_final(error: &ApiError) -> bool {
+fn ends_request(error: &ApiError) -> bool {
     !matches!(error, ApiError::UnknownHost { .. })
 }
 

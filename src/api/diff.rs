@@ -18,27 +18,27 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::operation::{Operation, bad};
+use super::operation::{Operation, bad_input};
 use super::{ApiContext, ApiError};
 
 /// The time that one request may spend on preflight checks.
 pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
 /// Preflight checks run in batches, and may query an external inventory or run the helper. If no batch ends within
 /// `PREFLIGHT_BUDGET`, a page has this many servers and may take `SLOW_PAGE_WITHIN`.
-const SLOW_PAGE: usize = 8;
+const SLOW_PAGE_SIZE: usize = 8;
 pub(crate) const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 /// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
 /// How long `diff` waits for authorization checks, in which servers say whether they would accept a reprovision
 /// request.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
+const AUTHORIZATION_TIMEOUT: Duration = Duration::from_millis(700);
 /// `diff` fetches current facts if it is asked about at most this many servers.
-const MAX_FETCHED: usize = 16;
+const MAX_SERVERS_FOR_FRESH_FACTS: usize = 16;
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
 /// Failures of an external inventory or helper that leave a server without a configuration to compare.
-pub(super) const UNCOMPARED: [(PreflightReason, &str); 2] = [
+pub(super) const REASONS_WITHOUT_COMPARISON: [(PreflightReason, &str); 2] = [
     (PreflightReason::LookupFailed, "the inventory lookup failed"),
     (PreflightReason::HelperFails, "the helper failed"),
 ];
@@ -153,7 +153,7 @@ impl Selection {
         for pattern in patterns {
             // A pattern is valid if it is a valid name with a letter in place of each `*`.
             let name = Identity::parse(&pattern.replace('*', "x"))
-                .or_else(|error| bad("/names", error.to_string()))?;
+                .or_else(|error| bad_input("/names", error.to_string()))?;
             let matching: Vec<_> = if pattern.contains('*') {
                 known.iter().filter(|host| host.matches(pattern)).collect()
             } else {
@@ -208,23 +208,22 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
-    let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
+    let fetched = if selection.hosts.len() <= MAX_SERVERS_FOR_FRESH_FACTS { hosts.as_slice() } else { &[] };
     tokio::join!(
-        api.tracker.renewal.recheck_authorization(&hosts, ANSWERS_WITHIN),
+        api.tracker.renewal.recheck_authorization(&hosts, AUTHORIZATION_TIMEOUT),
         api.tracker.forecaster.fetch_facts(fetched)
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
-    // `done` is the number of servers, from the first on, whose preflight check has finished in time.
-    let mut done = tracker.forecaster.refresh(&hosts, PREFLIGHT_BUDGET).await;
-    if done == 0 {
-        hosts.truncate(SLOW_PAGE);
-        done = tracker.forecaster.refresh(&hosts, SLOW_PAGE_WITHIN).await;
+    let mut checked_count = tracker.forecaster.refresh(&hosts, PREFLIGHT_BUDGET).await;
+    if checked_count == 0 {
+        hosts.truncate(SLOW_PAGE_SIZE);
+        checked_count = tracker.forecaster.refresh(&hosts, SLOW_PAGE_WITHIN).await;
     }
-    if done == 0 && !hosts.is_empty() {
+    if checked_count == 0 && !hosts.is_empty() {
         return Err(ApiError::Busy);
     }
-    hosts.truncate(done);
+    hosts.truncate(checked_count);
 
     // Halve the page until it fits into a message.
     let mut groups = tracker.forecaster.groups(&hosts, usize::MAX);
@@ -304,7 +303,7 @@ pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTre
     let outdated = forecast.outdated();
     if outdated.is_empty() {
         require_applied(api).await?;
-        for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
+        for (reason, why) in REASONS_WITHOUT_COMPARISON.into_iter().chain([WITHOUT_DRY_RUNS]) {
             if !api.tracker.forecaster.with_reason(reason).is_empty() {
                 return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }

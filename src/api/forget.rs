@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::operation::bad;
+use super::operation::bad_input;
 use super::operations::{check_cause, identity};
 use super::{ApiContext, ApiError};
 
@@ -87,7 +87,7 @@ pub(super) async fn forget(
     let ForgetRequest { name, state, cause, match_case, dry_run } = request;
     let has_filter = state.is_some() || cause.is_some();
     if name.is_none() && !has_filter {
-        return bad("/name", "this field is missing: specify a server name, a `state` or a `cause`");
+        return bad_input("/name", "this field is missing: specify a server name, a `state` or a `cause`");
     }
     check_cause(cause.as_deref(), &[])?;
 
@@ -107,8 +107,10 @@ pub(super) async fn forget(
     let is_unknown = exact_name.is_some() && api.scheduler.hosts(named.clone()).await?.total == 0;
 
     // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
-    // another instance without listing them, and would otherwise take them over later. A running server is only
-    // selected by the most serious reason from its preflight check, under which `diff` lists it.
+    // another instance without listing them, and would otherwise take them over later.
+    //
+    // A running server is only selected by the most serious reason from its preflight check, under which `diff` lists
+    // it.
     let reason = cause.as_deref().and_then(PreflightReason::from_name);
     let listed = reason.map_or_default(|reason| api.tracker.forecaster.listed_under(reason));
     let query = HostQuery { state, cause, checked_with_cause: Arc::new(listed), ..named };
@@ -122,7 +124,7 @@ pub(super) async fn forget(
 
 async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, ApiError> {
     let name = host.to_string();
-    let protected = protected_names(api, &host);
+    let protected = names_to_free(api, &host);
     let is_pending =
         api.scheduler.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
     let outcome = api.scheduler.forget(host.clone()).await?;
@@ -130,7 +132,7 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
         return Err(ApiError::Committed { name });
     }
 
-    // The first call only drops a machine that is pending under the name, if there is one.
+    // If a machine was pending under the name, the first call has only dropped that machine.
     if !protected.is_empty()
         && is_pending
         && api.scheduler.forget(host.clone()).await? == ForgetOutcome::Committed
@@ -146,7 +148,7 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
 }
 
 /// The names of this server that forgetting it frees.
-fn protected_names(api: &ApiContext, host: &Identity) -> Vec<Identity> {
+fn names_to_free(api: &ApiContext, host: &Identity) -> Vec<Identity> {
     let Some(admissions) = api.tracker.store.admissions() else { return Vec::new() };
     let names = std::iter::once(host.clone()).chain(api.tracker.alias(host));
     names.filter(|name| admissions.can_free(name)).collect()
@@ -171,14 +173,14 @@ async fn preview_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, A
     }
 
     let has_history = !api.journal.history(&host).is_empty();
-    if !has_history && protected_names(api, &host).is_empty() && api.scheduler.host(host).await?.is_none() {
+    if !has_history && names_to_free(api, &host).is_empty() && api.scheduler.host(host).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
 async fn forget_all(api: &ApiContext, query: HostQuery) -> Result<ChangeEffect, ApiError> {
-    let protected = protected_among(api, query.clone()).await?;
+    let protected = names_to_free_among(api, query.clone()).await?;
     let (forgotten, committed) = api.scheduler.forget_all(query).await?;
     for batch in protected.chunks(FREE_BATCH) {
         try_join_all(batch.iter().map(|(host, names)| free_names(api, host, names.clone()))).await?;
@@ -194,7 +196,7 @@ async fn forget_all(api: &ApiContext, query: HostQuery) -> Result<ChangeEffect, 
 /// The selected servers that have protected names, with those names. A pending machine or a duplicate is left
 /// out, because anybody
 /// can claim a name, and a command that clears such machines must not free it.
-async fn protected_among(
+async fn names_to_free_among(
     api: &ApiContext,
     mut query: HostQuery,
 ) -> Result<Vec<(Identity, Vec<Identity>)>, ApiError> {
@@ -206,7 +208,7 @@ async fn protected_among(
             .into_iter()
             .filter(|host| host.state != HostState::Pending && host.state != HostState::Retrying)
         {
-            let names = protected_names(api, &host.identity);
+            let names = names_to_free(api, &host.identity);
             protected.extend((!names.is_empty()).then_some((host.identity, names)));
         }
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::diff::{MAX_PAGE_BYTES, json_size};
-use super::operation::{Operation, bad};
+use super::operation::{Operation, bad_input};
 use super::operations::NoFields;
 use super::{ApiContext, ApiError};
 
@@ -127,7 +127,7 @@ async fn waiting_without_new_token(api: &ApiContext, own: &InstanceKeys) -> Resu
 
 async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<HoldersPage, ApiError> {
     let after = request.after.as_deref().map(Identity::parse).transpose();
-    let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
+    let mut after = after.or_else(|error| bad_input("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
     api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 

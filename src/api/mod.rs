@@ -70,7 +70,7 @@ pub(crate) use self::unapplied::FilesInUse;
 
 /// The instance is not live if the supervisor's last heartbeat is older than this. Heartbeats come every few
 /// seconds, and the watchdog waits longer than this before it ends the process.
-const SILENT_LIMIT: Duration = Duration::from_secs(30);
+const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(30);
 
 /// Handles to all parts of one instance that operations read or change.
 pub struct ApiContext {
@@ -115,7 +115,7 @@ impl ApiContext {
     pub fn health(&self) -> HealthView {
         let silent = self.supervisor.heartbeat().silent_for();
         let mut reasons = Vec::new();
-        if silent > SILENT_LIMIT {
+        if silent > MAX_HEARTBEAT_AGE {
             reasons.push(format!("the main supervisor has not responded for {} s", silent.as_secs()));
         }
         HealthView { live: reasons.is_empty(), reasons }
@@ -153,14 +153,12 @@ impl ApiContext {
         let Self { scheduler, tracker, link, cluster, supervisor, warnings, started, .. } = self;
         let cluster = cluster();
 
-        // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is
-        // wrong now. `findings` are the problems with the connections to brokers and to other instances, and with
-        // changed files.
+        // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is wrong
+        // now. `problems` concern the connections to brokers and to other instances, and changed files.
         let mut faults = [warnings(), tracker.warnings()].concat();
         let mut advice = [(self.advice)(), tracker.advice()].concat();
         let mut problems = cluster.problems;
-        // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
-        problems.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
+        problems.extend(self.peers.as_ref().and_then(|peers| peers.silence_problem()));
         for problem in &problems {
             let list = if problem.level == ProblemLevel::Bad { &mut faults } else { &mut advice };
             list.push(problem.text.clone());
@@ -223,7 +221,7 @@ pub enum ApiError {
     Unavailable(#[source] AskError),
     /// The responsible actor isn't running, so it didn't get the message.
     #[error("the internal component that handles this request is not running")]
-    Unheard(#[source] SendRefused),
+    NotRunning(#[source] SendRefused),
 }
 
 impl ApiError {
@@ -239,7 +237,7 @@ impl ApiError {
             Self::Committed { .. } => "committed",
             Self::NotNow { .. } => "not_now",
             Self::Busy => "busy",
-            Self::Unavailable(_) | Self::Unheard(_) => "unavailable",
+            Self::Unavailable(_) | Self::NotRunning(_) => "unavailable",
         }
     }
 
@@ -250,7 +248,7 @@ impl ApiError {
             Self::UnknownHost { .. } => 404,
             Self::Committed { .. } | Self::NotNow { .. } => 409,
             Self::Busy => 429,
-            Self::Unavailable(_) | Self::Unheard(_) => 503,
+            Self::Unavailable(_) | Self::NotRunning(_) => 503,
         }
     }
 
@@ -276,7 +274,7 @@ impl From<SendRefused> for ApiError {
     fn from(error: SendRefused) -> Self {
         match error {
             SendRefused::Full { .. } => Self::Busy,
-            other @ SendRefused::Down { .. } => Self::Unheard(other),
+            other @ SendRefused::Down { .. } => Self::NotRunning(other),
         }
     }
 }

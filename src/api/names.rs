@@ -44,7 +44,7 @@ impl From<AmbiguousName> for ApiError {
     }
 }
 
-/// The names that the instances know, among those that differ from the requested ones at most in case.
+/// The server names that the instances know, and that differ from the requested ones at most in case.
 #[derive(Debug, Default)]
 pub(crate) struct Spellings {
     known: BTreeSet<String>,
@@ -185,7 +185,7 @@ impl ApiContext {
                     spellings.add_reply(&reply);
                 }
             }
-            spellings.is_incomplete |= peers.gap().is_some();
+            spellings.is_incomplete |= peers.silence_problem().is_some();
         }
         spellings.apply(operation.name, fields)
     }

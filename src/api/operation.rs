@@ -27,8 +27,8 @@ const MAX_REQUEST: usize = 64 * 1024;
 /// Number of characters of an unknown field's name that the error repeats.
 const MAX_QUOTED_NAME: usize = 100;
 
-/// The schema of the response to every change. Generating it is much slower than cloning it, and every command
-/// creates all verbs when it starts.
+/// The schema of the response to every change. Generating it is much slower than cloning it, and every command creates
+/// all operations when it starts.
 static CHANGE_SCHEMA: LazyLock<TypeSchema> = LazyLock::new(TypeSchema::of::<ChangeReport>);
 
 /// The fields of a request.
@@ -107,14 +107,17 @@ impl fmt::Debug for Operation {
 }
 
 /// Rejects a request as invalid. `at` is the JSON pointer of the invalid field, or empty for the whole request.
-pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, ApiError> {
+pub(super) fn bad_input<T>(at: &str, what: impl Into<String>) -> Result<T, ApiError> {
     Err(ApiError::BadInput { at: at.to_owned(), what: what.into() })
 }
 
 /// Reads the fields of a request. An empty one has none.
 pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, ApiError> {
     if payload.len() > MAX_REQUEST {
-        return bad("", format!("the request has {} bytes, the maximum is {MAX_REQUEST}", payload.len()));
+        return bad_input(
+            "",
+            format!("the request has {} bytes, the maximum is {MAX_REQUEST}", payload.len()),
+        );
     }
     if payload.iter().all(u8::is_ascii_whitespace) {
         return Ok(RequestFields::new());
@@ -122,18 +125,17 @@ pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, ApiError> {
 
     match serde_json::from_slice(payload) {
         Ok(Value::Object(fields)) => Ok(fields),
-        Ok(other) => bad("", format!("the request must be a JSON object but is {}", kind(&other))),
-        Err(error) => bad("", format!("the request is not a JSON object: {error}")),
+        Ok(other) => bad_input("", format!("the request must be a JSON object but is {}", kind(&other))),
+        Err(error) => bad_input("", format!("the request is not a JSON object: {error}")),
     }
 }
 
-/// Converts the fields to the type of the verb's request.
-pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, ApiError> {
-    serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
+pub(super) fn parse_request<T: DeserializeOwned>(fields: RequestFields) -> Result<T, ApiError> {
+    serde_json::from_value(Value::Object(fields)).or_else(|error| bad_input("", error.to_string()))
 }
 
 pub(super) fn encoded(response: &impl Serialize) -> Result<Bytes, ApiError> {
-    serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad("", error.to_string()))
+    serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad_input("", error.to_string()))
 }
 
 impl Operation {
@@ -151,7 +153,7 @@ impl Operation {
     {
         let run = move |api: Arc<ApiContext>, fields: RequestFields, _: Via| -> OperationFuture {
             Box::pin(async move {
-                let request = typed(fields)?;
+                let request = parse_request(fields)?;
                 let response = run(api, request).await?;
                 encoded(&response)
             })
@@ -178,7 +180,7 @@ impl Operation {
         let run = move |api: Arc<ApiContext>, mut fields: RequestFields, via| -> OperationFuture {
             Box::pin(async move {
                 let reason = Reason::take_from(&mut fields, via)?;
-                let request = typed(fields.clone())?;
+                let request = parse_request(fields.clone())?;
 
                 // This future only starts when `run_change` holds the lock.
                 let changing = run(Arc::clone(&api), request, reason.clone());
@@ -252,6 +254,6 @@ impl Operation {
 
         let name: String = name.chars().take(MAX_QUOTED_NAME).collect();
         let json_pointer = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
-        bad(&json_pointer, what)
+        bad_input(&json_pointer, what)
     }
 }

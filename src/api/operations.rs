@@ -23,21 +23,20 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection};
 use super::forget::forget;
-use super::operation::{Button, ButtonPlace, Operation, bad};
+use super::operation::{Button, ButtonPlace, Operation, bad_input};
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
 use super::{ApiContext, ApiError, HealthSummary, StatusReport};
 
 /// How long `status` waits for the scheduler, which may be busy.
-const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
+const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// The scheduler compares each name or pattern with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
 pub(super) const MAX_NAMES: usize = 100;
 
-// A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
-// `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
-// command needs exactly one.
+// A row has the operation's name, its description, its HTTP routes and its function. Unless `is_command` or
+// `is_endpoint` is turned off, it is also on the command line and on NATS.
 pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     let mut operations = vec![
         Operation {
@@ -310,29 +309,29 @@ impl HostReport {
     }
 }
 
-/// Rejects a cause that is not that of a failure or a preflight check, and not in `others`. An empty cause selects
-/// all servers.
-pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), ApiError> {
+/// Rejects a cause that no failure or preflight check has, unless it is in `also_valid`. An empty cause selects all
+/// servers.
+pub(super) fn check_cause(cause: Option<&str>, also_valid: &[&'static str]) -> Result<(), ApiError> {
     let Some(cause) = cause else { return Ok(()) };
     let of_preflight = || PreflightReason::ALL.iter().map(|reason| reason.name());
-    let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
+    let causes = || FailureReason::selectors().chain(of_preflight()).chain(also_valid.iter().copied());
     let is_known = causes().any(|known| known == cause);
     if is_known || cause.is_empty() {
         return Ok(());
     }
 
     if let Some(refusal) = super::removed_names::refusal("cause", cause) {
-        return bad("/cause", refusal);
+        return bad_input("/cause", refusal);
     }
 
     let advice = match near(cause, causes()) {
         Some(near) => format!("did you mean `{near}`?"),
         None => "`quartermaster status` shows the causes".to_owned(),
     };
-    bad("/cause", format!("there is no such cause; {advice}"))
+    bad_input("/cause", format!("there is no such cause; {advice}"))
 }
 
-/// If the `cause` of a query is the reason of a condition for renewal, adds the running servers that have it.
+/// If the `cause` of a query is the reason of a renewal condition, also selects the running servers with that reason.
 fn with_conditions(api: &ApiContext, query: HostQuery) -> HostQuery {
     let is_of_condition =
         |cause: &&str| CONDITION_REASONS.contains(cause) || PreflightReason::from_name(cause).is_some();
@@ -345,7 +344,7 @@ fn with_conditions(api: &ApiContext, query: HostQuery) -> HostQuery {
 /// Rejects names and patterns that no server can match, as `diff` does.
 fn check_names(names: &[String]) -> Result<(), ApiError> {
     if names.len() > MAX_NAMES {
-        return bad(
+        return bad_input(
             "/names",
             format!("the list has more than {MAX_NAMES} names: use a pattern such as `web*`"),
         );
@@ -367,9 +366,9 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
     // stale.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
-        tokio::time::timeout(OVERVIEW_LIMIT, api.scheduler.overview()),
-        tokio::time::timeout(OVERVIEW_LIMIT, api.deferral()),
-        api.tracker.forecaster.catch_up(&none, OVERVIEW_LIMIT),
+        tokio::time::timeout(OVERVIEW_TIMEOUT, api.scheduler.overview()),
+        tokio::time::timeout(OVERVIEW_TIMEOUT, api.deferral()),
+        api.tracker.forecaster.catch_up(&none, OVERVIEW_TIMEOUT),
     );
 
     let mut overview = overview.ok().and_then(Result::ok);
@@ -380,7 +379,7 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
     }
 
     let status = StatusReport { deferral: deferral.ok().flatten(), ..api.status() };
-    // `false`: the other instances have not been asked.
+    // The other instances have not been asked.
     Ok(StatusReply { status, overview, others: Vec::new(), health_summary: None }.with_health_summary(false))
 }
 
@@ -398,8 +397,8 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
 
     query.expires_within.as_deref().map(expiry_time).transpose()?;
     if query.outdated {
-        // A server is outdated if its preflight check produces another configuration than it has. The checks get
-        // half of the usual time, because the requester may be another instance, which only waits for one second.
+        // The preflight checks get half of the usual time, because the requester may be another instance, which only
+        // waits for one second.
         query.outdated_servers = Arc::new(super::diff::outdated(&api, PREFLIGHT_BUDGET / 2).await?);
     }
 
@@ -422,7 +421,7 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
 /// Parses the field `expires_within` of a request, such as `7d`.
 pub(super) fn expiry_time(time: &str) -> Result<Duration, ApiError> {
     quartermaster_common::duration::parse_duration(time)
-        .or_else(|error| bad("/expires_within", error.to_string()))
+        .or_else(|error| bad_input("/expires_within", error.to_string()))
 }
 
 /// Removes the helper's output from a failure, because it could make a list of hosts too large for the broker.
@@ -465,7 +464,7 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
 
 /// Parses the field `name` of a request.
 pub(super) fn identity(name: &str) -> Result<Identity, ApiError> {
-    Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
+    Identity::parse(name).or_else(|error| bad_input("/name", error.to_string()))
 }
 
 async fn drain(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, ApiError> {
@@ -504,13 +503,13 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
             });
             Ok(ChangeEffect { warning, retried: Some(retried), ..(retried.hosts > 0).into() })
         }
-        (None, Some(_)) => bad("/cause", "the value is empty"),
-        (None, None) => bad(
+        (None, Some(_)) => bad_input("/cause", "the value is empty"),
+        (None, None) => bad_input(
             "/name",
             "this field is missing: specify a server name, or a `cause` to retry all servers that \
                 fail with it",
         ),
-        (Some(_), Some(_)) => bad("/cause", "specify either `name` or `cause`"),
+        (Some(_), Some(_)) => bad_input("/cause", "specify either `name` or `cause`"),
     }
 }
 

@@ -13,7 +13,6 @@ use super::change::{ChangeEffect, Reason};
 use super::operations::NoFields;
 use super::{ApiContext, ApiError};
 
-/// The name of the field that says when a request was sent.
 pub(crate) const SENT_MS: &str = "sent_ms";
 
 #[derive(Debug, Deserialize, ToSchema)]
@@ -72,8 +71,8 @@ pub(super) async fn pause(
     Ok(ChangeEffect { warning, ..changed.into() }.unsaved_if(!is_shared && api.is_journal_failing().await))
 }
 
-/// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout and restarts a
-/// stopped renewal, which have causes of their own.
+/// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout, and restarts a stopped
+/// renewal. These have their own causes, so ending an operator's pause leaves them in force.
 pub(super) async fn resume(
     api: Arc<ApiContext>,
     request: PauseRequest,
@@ -95,7 +94,7 @@ pub(super) async fn flip(
     _: NoFields,
     reason: Reason,
 ) -> Result<ChangeEffect, ApiError> {
-    // A flip has no time of sending, so it is followed even if it arrives after a newer command.
+    // A flip has no time of sending, so it is accepted even if it arrives after a newer command.
     let request = PauseRequest { sent_ms: None };
     // Instances may flip in different directions, so neither result is stored as an order for all.
     let reason = Reason { is_for_all: false, ..reason };

@@ -1,12 +1,12 @@
-//! The operations `remove`, which decommissions servers, and `removed`, which lists the removed machines. Both are
-//! part of the table in `operations.rs`. See docs/admission.md#decommission-a-server.
+//! The operations `remove`, which decommissions servers, and `removed`, which lists the removed machines. Both are part
+//! of the table in `operations.rs`. See docs/admission.md#decommission-a-server.
 //!
-//! A removal ends the binding between a server's name and its machine's SSH host key, blocks that machine from
-//! taking the name again, and forgets the server. With `revoke`, the key is blocked under all names. A machine that
-//! was renamed when it was provisioned has a second name, its *alias*, and loses that too.
+//! A removal ends the binding between a server's name and its machine's SSH host key, blocks that machine from taking
+//! the name again, and forgets the server. With `revoke`, the key is blocked under all names. A machine that was
+//! renamed when it was provisioned has a second name, its *alias*, and loses that too.
 //!
-//! The removal is stored before the server is forgotten, because a fleet scan could otherwise list the server
-//! again. `tracker.state` is only known for a server that has been configured or seen running.
+//! The removal is stored before the server is forgotten, because a fleet scan could otherwise list the server again.
+//! Only a server that has been configured or seen running has a state in the tracker's store.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use quartermaster_proto::choria::attestation::MachineKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::admission::{check_pattern, machine_key, saved};
+use super::admission::{check_pattern, machine_key, wait_until_saved};
 use super::change::{ChangeEffect, Reason};
 use super::forget::FLEET_PAGE;
-use super::operation::{Button, ButtonPlace, Operation, bad};
+use super::operation::{Button, ButtonPlace, Operation, bad_input};
 use super::operations::identity;
 use super::{ApiContext, ApiError, ForgetPreview};
 
@@ -32,8 +32,8 @@ const MAX_LISTED: usize = 1000;
 /// Number of characters of the reason that are stored with each name. The audit log has the whole reason.
 const MAX_WHY: usize = 100;
 /// Number of servers that are removed concurrently.
-const BATCH: usize = 64;
-/// Stands for the key of a machine whose name was not bound.
+const BATCH_SIZE: usize = 64;
+/// The value of the field `key` that selects a machine whose name was not bound.
 const UNKNOWN_KEY: &str = "unknown";
 
 pub(super) fn operations() -> [Operation; 2] {
@@ -142,7 +142,7 @@ async fn remove(
         Some(text) => Some(machine_key(text)?),
     };
     if is_pattern && request.key.is_some() {
-        return bad(
+        return bad_input(
             "/key",
             "a host key identifies one machine, so specify an exact name instead of a pattern",
         );
@@ -184,7 +184,7 @@ async fn remove_all(
 ) -> Result<ChangeEffect, ApiError> {
     let mut names = ForgetPreview::default();
     let mut being_configured = None;
-    for batch in targets.chunks(BATCH) {
+    for batch in targets.chunks(BATCH_SIZE) {
         let removals: Vec<_> =
             batch.iter().map(|target| remove_one(api, admissions, target, order.clone())).collect();
         let outcomes = join_all(removals).await;
@@ -200,7 +200,7 @@ async fn remove_all(
         }
     }
 
-    let effect = saved(admissions, names.hosts > 0).await;
+    let effect = wait_until_saved(admissions, names.hosts > 0).await;
     let mut warnings = Vec::from_iter(effect.warning.clone());
     if let Some(name) = being_configured {
         warnings.push(format!("{name} was being configured, and may have just received new credentials"));
@@ -250,7 +250,7 @@ async fn select(
         }
     }
 
-    // A revoked key also loses the names that don't match.
+    // A revoked key also loses the names that don't match the request.
     if request.revoke {
         let keys: HashSet<_> =
             targets.values().filter_map(|target| target.key.as_ref()).map(ToString::to_string).collect();
@@ -349,7 +349,7 @@ async fn remove_one(
     order.expires = if has_other_owner { None } else { *expires };
 
     let is_new = admissions.remove_machine(name, order).await?;
-    // Unless the name's latest machine is removed, the listed server is its successor, and stays.
+    // If the name's latest machine is not the removed one, the listed server is its successor, and stays.
     if !admissions.awaits_replacement(name) {
         return Ok(TargetOutcome { is_new, forgotten: ForgetOutcome::Unknown });
     }
@@ -363,9 +363,9 @@ async fn remove_one(
 /// Warnings about how a stolen machine could still enroll under another name: there is no host key to block, or an
 /// invitation (join token) is still valid.
 fn reenrollment_warnings(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
-    let mut ways = Vec::new();
+    let mut warnings = Vec::new();
     if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {
-        ways.push(format!("the host key of {name} is unknown, so only its name is blocked"));
+        warnings.push(format!("the host key of {name} is unknown, so only its name is blocked"));
     }
 
     let invitations = admissions.invitations();
@@ -374,9 +374,9 @@ fn reenrollment_warnings(admissions: &Admissions, targets: &[Target]) -> Vec<Str
         .filter(|invitation| targets.iter().any(|target| target.name.matches(&invitation.name)));
     if let Some(invitation) = fitting.next() {
         let which = if fitting.next().is_some() { "--all" } else { &invitation.id };
-        ways.push(format!(
+        warnings.push(format!(
             "the machine may have an invitation that is still valid: run `quartermaster uninvite {which} --reason stolen`"
         ));
     }
-    ways
+    warnings
 }

@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
-use super::operation::bad;
+use super::operation::bad_input;
 use super::operations::{HostName, expiry_time, identity};
 use super::{ApiContext, ApiError, servers};
 
@@ -26,14 +26,14 @@ use super::{ApiContext, ApiError, servers};
 const MAX_NAMED: usize = 5;
 /// The highest value of `max_failures`.
 const MAX_FAILURE_LIMIT: usize = 1_000_000;
-/// The name of the request's field that says how old the preflight check results from `diff` may be.
+/// The request's field that says how old the preflight check results from `diff` may be.
 pub(crate) const SINCE_MS: &str = "since_ms";
-/// The name of the request's field with which `rotate` says that no operator has chosen the names.
+/// The request's field with which `rotate` forbids shutdowns, because no operator has chosen the names.
 pub(crate) const KEEP_RUNNING: &str = "keep_running";
 /// Maximum age of those results if the request has no `since_ms`, in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
 /// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
-const SLOW_PREFLIGHT_MS: i64 = 125;
+const EXTRA_AGE_PER_SERVER_MS: i64 = 125;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -77,7 +77,7 @@ pub(super) async fn reprovision(
     let choices =
         [!request.names.is_empty(), outdated, all, request.expires_within.is_some(), expiry_unknown, cancel];
     if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
-        return bad(
+        return bad_input(
             "/names",
             "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
              `expiry_unknown` and `cancel`",
@@ -85,7 +85,7 @@ pub(super) async fn reprovision(
     }
 
     if max_failures.is_some_and(|limit| !(1..=MAX_FAILURE_LIMIT).contains(&limit)) {
-        return bad("/max_failures", "the failure limit must be a number from 1 to 1000000");
+        return bad_input("/max_failures", "the failure limit must be a number from 1 to 1000000");
     }
 
     let tracker = &api.tracker;
@@ -128,31 +128,31 @@ pub(super) async fn reprovision(
     let unknown = if outdated { count_unknown(&api, hosts.len())? } else { 0 };
 
     let options = ReprovisionOptions { dry_run, named, is_forced: force, max_failures };
-    let mut request_plan = tracker.renewal.request_reprovision(&hosts, options).await;
-    request_plan.missing = missing;
+    let mut receipt = tracker.renewal.request_reprovision(&hosts, options).await;
+    receipt.missing = missing;
     if outdated {
-        leave_out_uncompared(&api, &mut request_plan);
+        leave_out_uncompared(&api, &mut receipt);
     }
 
-    let warning = reprovision_warning(&request_plan, unknown, without_preflight, lacks_fleet_scan);
+    let warning = reprovision_warning(&receipt, unknown, without_preflight, lacks_fleet_scan);
     // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
     // stored too.
-    let changed = request_plan.plan.hosts + request_plan.held > 0 && !dry_run;
-    let effect = ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() };
+    let changed = receipt.plan.hosts + receipt.held > 0 && !dry_run;
+    let effect = ChangeEffect { warning, reprovision: Some(receipt), ..changed.into() };
     Ok(effect.unsaved_if(changed && api.would_lose_records().await))
 }
 
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
 /// they are not reprovisioned, but neither are they known to be up to date.
-fn leave_out_uncompared(api: &ApiContext, request_plan: &mut ReprovisionReceipt) {
-    for (reason, why) in super::diff::UNCOMPARED {
+fn leave_out_uncompared(api: &ApiContext, receipt: &mut ReprovisionReceipt) {
+    for (reason, why) in super::diff::REASONS_WITHOUT_COMPARISON {
         let hosts = api.tracker.forecaster.with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
 
-        request_plan.refused += hosts.len();
-        request_plan.plan.left_out.push(LeftOut {
+        receipt.refused += hosts.len();
+        receipt.plan.left_out.push(LeftOut {
             reason: format!("{why}, so the configuration could not be compared; see `quartermaster diff`"),
             hosts: hosts.len(),
             examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
@@ -166,7 +166,8 @@ async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTre
 
     let tracker = &api.tracker;
     let servers = tracker.forecaster.servers();
-    let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
+    let max_age_ms =
+        MAX_RESULT_AGE_MS + EXTRA_AGE_PER_SERVER_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
     let left = api.tracker.refresh_preflight_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
@@ -179,7 +180,7 @@ async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTre
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
 fn reprovision_warning(
-    request_plan: &ReprovisionReceipt,
+    receipt: &ReprovisionReceipt,
     unknown: usize,
     without_preflight: usize,
     lacks_fleet_scan: bool,
@@ -190,10 +191,10 @@ fn reprovision_warning(
                        command again later";
         warnings.push(warning.to_owned());
     }
-    if !request_plan.missing.is_empty() {
-        warnings.push(unknown_names_warning(&request_plan.missing));
+    if !receipt.missing.is_empty() {
+        warnings.push(unknown_names_warning(&receipt.missing));
     }
-    if let Some(why) = &request_plan.unshared {
+    if let Some(why) = &receipt.unshared {
         warnings.push(failover_warning(why));
     }
     if unknown > 0 {
@@ -294,7 +295,7 @@ pub(super) async fn reject(
     let host = identity(&name)?;
     let rejected = api.tracker.fleet_scan.reject(&host).await;
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
-    // If `tracker.reject` has found no duplicate, that is only an error if the scheduler doesn't know the name either.
+    // Without a duplicate, the request only fails if the scheduler doesn't know the name either.
     if !rejected && api.scheduler.host(host.clone()).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }

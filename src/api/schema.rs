@@ -38,16 +38,16 @@ pub struct RequestField {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FieldKind {
     Text {
-        /// Maximum length in characters.
-        most: usize,
+        max_chars: usize,
     },
     /// One of these texts.
     Choice(Vec<String>),
     /// A whole number in this range.
-    Number { least: u64, most: u64 },
-    /// True or false.
+    Number {
+        min: u64,
+        max: u64,
+    },
     Flag,
-    /// A list of texts.
     List,
 }
 
@@ -134,9 +134,9 @@ impl TypeSchema {
 
         // The type of an optional number is the list `["integer", "null"]`.
         if property.get("type").is_some_and(|kind| kind.to_string().contains("integer")) {
-            let least = number("minimum").unwrap_or(0);
-            let most = number("maximum").unwrap_or(u64::MAX);
-            return FieldKind::Number { least, most };
+            let min = number("minimum").unwrap_or(0);
+            let max = number("maximum").unwrap_or(u64::MAX);
+            return FieldKind::Number { min, max };
         }
 
         match property.get("type").and_then(Value::as_str) {
@@ -144,7 +144,7 @@ impl TypeSchema {
             Some("array") => FieldKind::List,
             _ => {
                 let max_length = number("maxLength").and_then(|length| usize::try_from(length).ok());
-                FieldKind::Text { most: max_length.unwrap_or(usize::MAX) }
+                FieldKind::Text { max_chars: max_length.unwrap_or(usize::MAX) }
             }
         }
     }
@@ -201,12 +201,12 @@ impl RequestField {
 
     fn check_value(&self, value: &Value) -> Result<(), String> {
         match (&self.kind, value) {
-            (FieldKind::Number { least, most }, value) => match value.as_u64() {
-                Some(number) if (*least..=*most).contains(&number) => Ok(()),
-                _ => Err(format!("the value must be a whole number from {least} to {most}")),
+            (FieldKind::Number { min, max }, value) => match value.as_u64() {
+                Some(number) if (*min..=*max).contains(&number) => Ok(()),
+                _ => Err(format!("the value must be a whole number from {min} to {max}")),
             },
-            (FieldKind::Text { most }, Value::String(text)) if text.chars().count() > *most => {
-                Err(format!("the value has more than {most} characters"))
+            (FieldKind::Text { max_chars }, Value::String(text)) if text.chars().count() > *max_chars => {
+                Err(format!("the value has more than {max_chars} characters"))
             }
             (FieldKind::Text { .. }, Value::String(_)) | (FieldKind::Flag, Value::Bool(_)) => Ok(()),
             (FieldKind::Flag, other) => {

@@ -68,7 +68,7 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
     ask: impl Fn(RequestFields) -> Reply,
 ) -> Result<(), Option<InstanceReply>> {
     loop {
-        let remaining = wanted.saturating_sub(listed(body).len());
+        let remaining = wanted.saturating_sub(hosts_on_page(body).len());
         let cursor = body.get("next").filter(|cursor| !cursor.is_null() && remaining > 0);
         let Some(cursor) = cursor else { return Ok(()) };
 
@@ -80,8 +80,8 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
         };
 
         // A cursor on an empty page would never end the list.
-        let is_empty = listed(&page).is_empty();
-        let hosts = [listed(body), listed(&page)].concat();
+        let is_empty = hosts_on_page(&page).is_empty();
+        let hosts = [hosts_on_page(body), hosts_on_page(&page)].concat();
         if let Some(fields) = page.as_object_mut() {
             fields.insert("hosts".to_owned(), hosts.into());
         }
@@ -92,7 +92,6 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
     }
 }
 
-/// The hosts in a response to `hosts`.
-fn listed(page: &Value) -> &[Value] {
+fn hosts_on_page(page: &Value) -> &[Value] {
     page.get("hosts").and_then(Value::as_array).map_or_default(Vec::as_slice)
 }

@@ -23,36 +23,35 @@ use super::{InstanceReply, Pong, inbox, ping, send};
 use crate::api::{HealthProblem, ProblemKind, RequestFields};
 
 /// Timeout for the reply to a query.
-const QUERY_LIMIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the reply to a change.
-const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While there are requests, the instances are pinged this often.
-const PING_EVERY: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A list of instances that is older than this is not used.
 const PEER_LIST_MAX_AGE: Duration = Duration::from_secs(10);
-/// How long to wait for the others after this instance has answered its own ping.
-const STRAGGLERS: Duration = Duration::from_millis(150);
-/// How long an instance that has stopped answering is reported.
-const MISSED_FOR: Duration = Duration::from_mins(1);
+/// How long to wait for slower instances after this instance has answered its own ping.
+const SLOW_PEER_WAIT: Duration = Duration::from_millis(150);
+/// How long an instance that has stopped answering is still reported.
+const REPORT_SILENT_FOR: Duration = Duration::from_mins(1);
 const MAX_PEERS: usize = 64;
-/// The beginning of the warnings about incomplete answers. Only the instance that works on a waiting server
-/// lists it.
+/// Starts the warnings about incomplete responses. A waiting server is only listed by the instance that works on it.
 const INCOMPLETE: &str = "servers in provisioning mode may be missing from this view, because";
 
 /// What the pings and requests so far have shown.
 #[derive(Default)]
 struct KnownPeers {
     /// When the last ping was sent.
-    pinged: Option<Instant>,
+    pinged_at: Option<Instant>,
     /// When this instance last answered its own ping, which shows that the broker permits its requests.
-    heard_self: Option<Instant>,
+    heard_self_at: Option<Instant>,
     /// When this instance first answered its own ping after the list of instances had expired.
-    first_heard: Option<Instant>,
+    first_heard_self_at: Option<Instant>,
     /// Since when this instance's pings have been neither answered nor refused.
-    unanswered: Option<Instant>,
+    unanswered_since: Option<Instant>,
     /// When the broker last refused a request.
     refused: Option<Instant>,
-    heard_other_site: Option<Instant>,
+    heard_other_site_at: Option<Instant>,
     /// The members of the cluster that a ping has looked for.
     members: Vec<String>,
     /// The other instances, each with the time since when it has not responded, or `None` if it responds.
@@ -73,11 +72,11 @@ impl KnownPeers {
         let has_room = self.names.len() < MAX_PEERS || self.names.contains_key(&pong.instance);
 
         if pong.site != own.site {
-            self.heard_other_site = Some(Instant::now());
+            self.heard_other_site_at = Some(Instant::now());
         } else if pong.instance == own.instance {
-            self.heard_self = Some(Instant::now());
-            self.first_heard = self.first_heard.or(self.heard_self);
-            self.unanswered = None;
+            self.heard_self_at = Some(Instant::now());
+            self.first_heard_self_at = self.first_heard_self_at.or(self.heard_self_at);
+            self.unanswered_since = None;
         } else if has_room && fits_in_subject(&pong.instance) {
             self.names.insert(pong.instance, None);
         }
@@ -97,8 +96,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Instances with another `site` in their configuration may use the same `prefix` of subjects. They are
-    /// left out.
+    /// Instances with another `site` in their configuration may use the same subject `prefix`. They are ignored.
     pub fn new(link: LinkHandle, prefix: String, instance: String, site: String) -> Self {
         Self {
             link,
@@ -108,9 +106,9 @@ impl Peers {
         }
     }
 
-    /// Why the latest answers were incomplete.
+    /// Why the latest responses were incomplete.
     pub fn warning(&self) -> Option<String> {
-        self.gap().map(|gap| gap.text).or_else(|| self.refusal())
+        self.silence_problem().map(|problem| problem.text).or_else(|| self.refusal())
     }
 
     /// A warning if the broker has recently refused a request. A deployment need not permit requests between
@@ -126,13 +124,13 @@ impl Peers {
     }
 
     /// Reports a broker that doesn't deliver, or else the instances that don't answer.
-    pub(crate) fn gap(&self) -> Option<HealthProblem> {
+    pub(crate) fn silence_problem(&self) -> Option<HealthProblem> {
         let known = self.known.borrow();
-        if !is_recent(known.pinged) || !self.link.is_connected() {
+        if !is_recent(known.pinged_at) || !self.link.is_connected() {
             return None;
         }
 
-        if known.unanswered.is_some_and(|since| since.elapsed() >= QUERY_LIMIT) {
+        if known.unanswered_since.is_some_and(|since| since.elapsed() >= QUERY_TIMEOUT) {
             let problem =
                 HealthProblem::bad(ProblemKind::BrokerSilent, "the broker is not delivering messages")
                     .text(format!("{INCOMPLETE} the broker did not respond"));
@@ -146,17 +144,17 @@ impl Peers {
     /// Whether every running instance of the cluster would have been found and asked.
     pub(crate) fn reaches_all(&self) -> bool {
         let known = self.known.borrow();
-        let has_settled = known.first_heard.is_some_and(|first| first.elapsed() >= STRAGGLERS);
+        let has_settled = known.first_heard_self_at.is_some_and(|first| first.elapsed() >= SLOW_PEER_WAIT);
         // An instance with another `site` is never asked, although it may be a member of this cluster.
-        let is_limited = is_recent(known.refused) || is_recent(known.heard_other_site);
-        has_settled && is_recent(known.heard_self) && !is_limited
+        let is_limited = is_recent(known.refused) || is_recent(known.heard_other_site_at);
+        has_settled && is_recent(known.heard_self_at) && !is_limited
     }
 
     /// Makes the next request wait for a ping if one of these members of the cluster is new.
-    pub(crate) fn look_for(&self, members: Vec<String>) {
+    pub(crate) fn expect_members(&self, members: Vec<String>) {
         self.known.send_modify(|known| {
             if members.iter().any(|member| !known.members.contains(member)) {
-                known.pinged = None;
+                known.pinged_at = None;
             }
             known.members = members;
         });
@@ -165,7 +163,7 @@ impl Peers {
     fn note_refusal(&self) {
         self.known.send_modify(|known| {
             known.refused = Some(Instant::now());
-            known.unanswered = None;
+            known.unanswered_since = None;
         });
     }
 
@@ -177,23 +175,23 @@ impl Peers {
         let mut is_due = false;
         let mut is_outdated = false;
         self.known.send_modify(|known| {
-            is_outdated = !is_recent(known.pinged);
-            is_due = known.pinged.is_none_or(|pinged| pinged.elapsed() > PING_EVERY);
+            is_outdated = !is_recent(known.pinged_at);
+            is_due = known.pinged_at.is_none_or(|pinged_at| pinged_at.elapsed() > PING_INTERVAL);
 
             if is_outdated {
-                known.first_heard = None;
-                known.unanswered = None;
+                known.first_heard_self_at = None;
+                known.unanswered_since = None;
             }
             if is_due {
-                known.pinged = Some(Instant::now());
-                known.unanswered = known.unanswered.or(known.pinged);
+                known.pinged_at = Some(Instant::now());
+                known.unanswered_since = known.unanswered_since.or(known.pinged_at);
             }
-            known.names.retain(|_, since| since.is_none_or(|since| since.elapsed() < MISSED_FOR));
+            known.names.retain(|_, since| since.is_none_or(|since| since.elapsed() < REPORT_SILENT_FOR));
         });
 
         if is_due {
             let peers = Arc::clone(self);
-            spawn(async move { timeout(PING_EVERY, peers.ping(client.as_ref())).await });
+            spawn(async move { timeout(PING_INTERVAL, peers.ping(client.as_ref())).await });
         }
         if is_outdated {
             self.wait_for_pongs().await;
@@ -215,15 +213,15 @@ impl Peers {
             while !serde_json::from_slice(&replies.next().await?.payload).is_ok_and(is_earlier) {}
             Some(())
         };
-        timeout(QUERY_LIMIT, search).await.is_ok_and(|found| found.is_some())
+        timeout(QUERY_TIMEOUT, search).await.is_ok_and(|found| found.is_some())
     }
 
     /// Waits until the ping is answered or refused, and a little longer for slower instances.
     async fn wait_for_pongs(&self) {
         let mut known = self.known.subscribe();
-        let heard = async { known.wait_for(|known| known.unanswered.is_none()).await.is_ok() };
-        if timeout(QUERY_LIMIT, heard).await.is_ok() {
-            sleep(STRAGGLERS).await;
+        let heard = async { known.wait_for(|known| known.unanswered_since.is_none()).await.is_ok() };
+        if timeout(QUERY_TIMEOUT, heard).await.is_ok() {
+            sleep(SLOW_PEER_WAIT).await;
         }
     }
 
@@ -249,7 +247,7 @@ impl Peers {
             match serde_json::from_slice::<Pong>(&reply.payload) {
                 Ok(pong) => self.known.send_modify(|known| known.note_pong(pong, &self.own)),
                 // An error also shows that the broker delivers.
-                Err(_) => self.known.send_modify(|known| known.unanswered = None),
+                Err(_) => self.known.send_modify(|known| known.unanswered_since = None),
             }
         }
         None
@@ -277,7 +275,7 @@ impl Peers {
         is_change: bool,
     ) -> Option<InstanceReply> {
         let client = client_of(&self.link)?;
-        let limit = if is_change { CHANGE_LIMIT } else { QUERY_LIMIT };
+        let limit = if is_change { CHANGE_TIMEOUT } else { QUERY_TIMEOUT };
         let request =
             Request::new().inbox(inbox()).timeout(None).payload(Value::from(fields).to_string().into());
 
@@ -314,21 +312,20 @@ impl Peers {
                 None
             }
             _ => {
-                self.missed(name);
+                self.note_silent(name);
                 None
             }
         }
     }
 
     /// Notes an instance whose answer is missing or can't be used.
-    pub fn missed(&self, name: String) {
+    pub fn note_silent(&self, name: String) {
         self.known.send_modify(|known| {
             known.names.entry(name).and_modify(|since| *since = since.or_else(|| Some(Instant::now())));
         });
     }
 }
 
-/// Whether a name can be the end of a subject.
 fn fits_in_subject(name: &str) -> bool {
     name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic() && !b"*>".contains(&byte))
 }

@@ -1,8 +1,8 @@
 //! The part of the health summary that is about the instances: which of them are missing, not ready or paused, and
 //! whether the cluster has a leader.
 //!
-//! `HealthSummary::new` calls `findings`, whose result depends only on the instances' status reports. An instance
-//! without a report is only a problem if it was asked.
+//! The result depends only on the instances' status reports. An instance without a report is only a problem if it was
+//! asked.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +11,15 @@ use quartermaster_common::clock::rfc3339;
 use super::problem::shortened;
 use super::{HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number};
 
-const CHECK: &str = "quartermaster check --connect";
+const CHECK_CONNECT: &str = "quartermaster check --connect";
 const CHECK_SERVICE: &str = "on that instance's machine, run: systemctl status quartermaster";
 
 pub(super) fn problems(reports: &InstanceReports<'_>) -> Vec<HealthProblem> {
     let is_all_paused = reports.instances.iter().all(|status| status.run_state.paused.is_some());
 
-    let mut problems = unanswered(reports);
-    problems.extend(departed(reports));
-    problems.extend(leadership(reports));
+    let mut problems = unanswered_members(reports);
+    problems.extend(departed_members(reports));
+    problems.extend(leadership_problem(reports));
     for status in &reports.instances {
         problems.extend(HealthProblem::unsupported_release(&status.instance, &status.version));
         // An instance without any connection also reports each network, but that is only a consequence.
@@ -56,7 +56,7 @@ fn not_ready(status: &StatusReport) -> Option<HealthProblem> {
     let fix = if status.run_state.draining {
         "wait until the instance has finished draining and exited"
     } else {
-        CHECK
+        CHECK_CONNECT
     };
     Some(problem.text(format!("{what}: {}", status.ready.reasons.join("; "))).fix(fix))
 }
@@ -98,7 +98,7 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = HealthProblem> {
 }
 
 /// An entry if all instances that have responded are on standby.
-fn leadership(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
+fn leadership_problem(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
     let is_standby = |status: &&StatusReport| status.election.is_some() && !status.run_state.leading;
     if reports.instances.is_empty() || !reports.instances.iter().all(is_standby) {
         return None;
@@ -117,7 +117,7 @@ fn leadership(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
         }
         None => HealthProblem::bad(ProblemKind::NoLeader, "the cluster has no leader")
             .text("No server is provisioned until a leader is elected. A failover can take a minute")
-            .fix(format!("if this persists, run: {CHECK}")),
+            .fix(format!("if this persists, run: {CHECK_CONNECT}")),
     })
 }
 
@@ -129,7 +129,7 @@ fn without_report<'a>(reports: &InstanceReports<'_>, names: impl Iterator<Item =
 }
 
 /// The members of the cluster that have not answered, or were not asked.
-fn unanswered(reports: &InstanceReports<'_>) -> Vec<HealthProblem> {
+fn unanswered_members(reports: &InstanceReports<'_>) -> Vec<HealthProblem> {
     // Instances that share the work list each other in `claims`.
     let members =
         reports.instances.iter().flat_map(|status| &status.claims).flat_map(|claims| &claims.members);
@@ -154,7 +154,7 @@ fn unanswered(reports: &InstanceReports<'_>) -> Vec<HealthProblem> {
 
 /// The instances that have left the cluster. That is only a note, because the others have taken over their
 /// work.
-fn departed(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
+fn departed_members(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
     let gone = without_report(reports, reports.instances.iter().flat_map(|status| &status.missing));
     if gone.is_empty() {
         return None;

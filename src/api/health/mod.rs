@@ -65,7 +65,6 @@ pub(crate) fn servers(count: usize) -> String {
     format!("{count} {}", by_number(count, "server", "servers"))
 }
 
-/// Chooses between singular and plural.
 const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'static str {
     if count == 1 { one } else { many }
 }
@@ -119,7 +118,7 @@ impl HealthSummary {
     }
 }
 
-/// The root cause or, if there is none, what is known to work. `findings` must be sorted.
+/// The root cause or, if there is none, what is known to work. `problems` must be sorted.
 fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
     let notes = problems.iter().filter(|problem| problem.level == ProblemLevel::Note);
     let notes = distinct(notes.map(|note| note.summary.clone()));
@@ -129,7 +128,7 @@ fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
     let shutdowns = figures.shut_down().map(|problem| problem.summary);
 
     // A stop of renewal stays too, because it lasts until the operator acts, even after its cause is fixed.
-    let is_stopped = figures.any(|forecast| forecast.is_stopped);
+    let is_stopped = figures.any_forecast(|forecast| forecast.is_stopped);
     let stop = problems.first().filter(|root| is_stopped && root.kind != ProblemKind::Renewal);
     let lasting = stop.map(|_| "renewal is stopped".to_owned()).into_iter().chain(shutdowns);
 
@@ -138,7 +137,7 @@ fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
             (root.summary.clone(), lasting.collect())
         }
         Some(root) if root.level == ProblemLevel::Bad => {
-            (root.summary.clone(), figures.need_attention().into_iter().chain(lasting).collect())
+            (root.summary.clone(), figures.attention_summary().into_iter().chain(lasting).collect())
         }
         Some(root) if root.level == ProblemLevel::Unproven => (root.summary.clone(), notes),
         _ => (readiness::summary(figures, problems), notes),

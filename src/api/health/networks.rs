@@ -9,7 +9,7 @@ use quartermaster_actors::model::{NetworkProblem, how_to_declare};
 
 use super::{HealthProblem, ProblemKind, by_number, servers};
 
-const CHECK: &str = "quartermaster check --connect";
+const CHECK_CONNECT: &str = "quartermaster check --connect";
 
 impl HealthProblem {
     pub(crate) fn of_network(found: NetworkProblem) -> Self {
@@ -20,7 +20,7 @@ impl HealthProblem {
                     "{summary}, so no server is provisioned into it, and its servers cannot be confirmed or \
                      renewed: {error}"
                 );
-                Self::bad(ProblemKind::NotConnected, summary).text(text).fix(CHECK)
+                Self::bad(ProblemKind::NotConnected, summary).text(text).fix(CHECK_CONNECT)
             }
             NetworkProblem::ScanFailed { network, error } => Self::bad(
                 ProblemKind::Warning,
@@ -28,7 +28,7 @@ impl HealthProblem {
             )
             .because(&error)
             .fix(format!(
-                "check that the servers are running and that `{}.collectives` is correct; see: {CHECK}",
+                "check that the servers are running and that `{}.collectives` is correct; see: {CHECK_CONNECT}",
                 network.section()
             )),
             NetworkProblem::Removed { network, servers: count } => {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// A cause is cut to this many characters for the headline.
-const MAX_CAUSE: usize = 110;
+const MAX_CAUSE_CHARS: usize = 110;
 
 /// Severity of a problem: `bad` and `unproven` make the health summary not good, while a `note` does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -146,11 +146,11 @@ impl HealthProblem {
 
 /// Cuts a long text after a whole word.
 pub(super) fn shortened(text: &str) -> String {
-    if text.chars().count() <= MAX_CAUSE {
+    if text.chars().count() <= MAX_CAUSE_CHARS {
         return text.to_owned();
     }
 
-    let start: String = text.chars().take(MAX_CAUSE).collect();
+    let start: String = text.chars().take(MAX_CAUSE_CHARS).collect();
     let whole_words = start.rsplit_once(' ').map_or(start.as_str(), |(words, _)| words);
     format!("{whole_words} …")
 }

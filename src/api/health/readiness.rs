@@ -1,10 +1,9 @@
 //! The part of the health summary that confirms that servers are in service and can be renewed, or says what is not
-//! known. `HealthSummary::new` uses it.
+//! known.
 //!
 //! The absence of problems is not enough for a good health summary. Confirmation comes from the fleet scans and
-//! preflight checks in each instance's renewal forecast (`forecast`), and only an instance with the fleet connection
-//! can reach running servers (`sees_servers`). An entry of the level `Unproven` keeps the summary from being good,
-//! while a `Note` does not.
+//! preflight checks in each instance's renewal forecast, and only an instance with the fleet connection can reach
+//! running servers. An entry of the level `Unproven` keeps the summary from being good, while a `Note` does not.
 
 use quartermaster_actors::model::{ConditionGap, ConditionStatus, Counts, PreflightOutcome, PreflightReason};
 use quartermaster_actors::scheduler::CANNOT_CONFIRM;
@@ -16,11 +15,11 @@ const ADD_FLEET: &str = "add the `fleet` section to the configuration; see docs/
 
 /// An entry for each thing that could not be confirmed.
 pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&HealthProblem>) -> Vec<HealthProblem> {
-    if figures.answering() == 0 {
+    if figures.answering_count() == 0 {
         return vec![no_server_in_service(figures, clock_skew)];
     }
 
-    if !figures.any(|forecast| forecast.sees_servers) {
+    if !figures.any_forecast(|forecast| forecast.sees_servers) {
         let problem =
             HealthProblem::note(ProblemKind::Unknown, "no monitoring or renewal without a fleet connection")
                 .text(
@@ -32,7 +31,7 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&HealthProble
 
     let mut gaps = renewal_gaps(figures);
     // Stored records only say what was true before the instance started.
-    if !figures.any(|forecast| forecast.has_fleet_scan) {
+    if !figures.any_forecast(|forecast| forecast.has_fleet_scan) {
         gaps.push(unproven("the first fleet scan has not finished yet").fix("wait a moment"));
     }
     gaps
@@ -40,11 +39,11 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&HealthProble
 
 /// The headline of a good health summary, which claims no more than is known.
 pub(super) fn summary(figures: &ServerFigures<'_>, problems: &[HealthProblem]) -> String {
-    let count = figures.answering();
-    let all = figures.all();
+    let count = figures.answering_count();
+    let all = figures.server_count();
     let who = if count < all { format!("{count} of {}", servers(all)) } else { servers(count) };
 
-    if !figures.any(|forecast| forecast.sees_servers) {
+    if !figures.any_forecast(|forecast| forecast.sees_servers) {
         return format!("{who} came into service");
     }
 
@@ -66,16 +65,15 @@ fn unproven(summary: impl Into<String>) -> HealthProblem {
 
 /// Explains why no server is known to be in service.
 fn no_server_in_service(figures: &ServerFigures<'_>, clock_skew: Option<&HealthProblem>) -> HealthProblem {
-    // Unconfirmed servers were told to restart, and have not been seen since.
     let Counts { unconfirmed, .. } = figures.counts;
 
-    if figures.all() == 0 && figures.shut_down().is_none() {
+    if figures.server_count() == 0 && figures.shut_down().is_none() {
         match clock_skew {
             Some(note) => unproven("no server has responded yet").fix(&note.fix),
             None => unproven("no server has been discovered yet")
                 .fix("start a server that has a provisioning.jwt"),
         }
-    } else if unconfirmed > 0 && !figures.any(|forecast| forecast.sees_servers) {
+    } else if unconfirmed > 0 && !figures.any_forecast(|forecast| forecast.sees_servers) {
         unproven(format!(
             "no server is failing, but the restart of {} is not confirmed",
             servers(unconfirmed)
@@ -89,7 +87,7 @@ fn no_server_in_service(figures: &ServerFigures<'_>, clock_skew: Option<&HealthP
 
 /// Reports that renewal is off, or for which servers its result is not known.
 fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
-    if !figures.any(|forecast| forecast.renews) {
+    if !figures.any_forecast(|forecast| forecast.renews) {
         return vec![
             HealthProblem::note(ProblemKind::NotRenewed, "renewal is disabled")
                 .fix("set `renewal.enabled: true`"),
@@ -97,12 +95,12 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
     }
 
     // The reasons are those of failures and of unknown results. `servers.rs` reports the failures.
-    let mut unknown = figures.reasons();
+    let mut unknown = figures.preflight_groups();
     unknown.retain(|group| group.preflight.result != PreflightOutcome::WouldFail);
-    let conditions = figures.gaps();
+    let conditions = figures.condition_gaps();
     let unobserved = conditions.iter().filter(|gap| gap.condition.status == ConditionStatus::Unknown);
     let total: usize = unknown.iter().map(|group| group.hosts).chain(unobserved.map(|gap| gap.hosts)).sum();
-    let summary = format!("renewal readiness unknown for {}", servers(total.min(figures.all())));
+    let summary = format!("renewal readiness unknown for {}", servers(total.min(figures.server_count())));
 
     let mut gaps = Vec::new();
     for group in unknown {
@@ -114,20 +112,20 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
         );
     }
 
-    gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));
+    gaps.extend(conditions.into_iter().map(|gap| condition_note(gap, &summary)));
     // Any instance may become the one that reprovisions servers, so all of them must be able to renew.
-    if figures.any(|forecast| !forecast.renews || !forecast.sees_servers) {
+    if figures.any_forecast(|forecast| !forecast.renews || !forecast.sees_servers) {
         let problem = HealthProblem::note(ProblemKind::NotRenewed, "renewal is disabled on some instances");
         gaps.push(problem.fix("give all instances the same `renewal` and `fleet` sections"));
     }
 
-    // The sum covers the four results of a preflight check. `unrehearsed` counts the servers that have not been
-    // checked since the last change, even if they have an earlier result. That number overlaps with
-    // `without_result`, so the two are not added.
-    let checked =
-        figures.count(|forecast| forecast.same + forecast.outdated + forecast.would_fail + forecast.unknown);
-    let without_result = figures.answering().saturating_sub(checked);
-    let waiting = figures.count(|forecast| forecast.not_checked).max(without_result);
+    // The sum covers the four results of a preflight check. A server that has not been checked since the last change
+    // may have an earlier result, so `not_checked` overlaps with `without_result`, and the two are not added.
+    let checked = figures.forecast_total(|forecast| {
+        forecast.same + forecast.outdated + forecast.would_fail + forecast.unknown
+    });
+    let without_result = figures.answering_count().saturating_sub(checked);
+    let waiting = figures.forecast_total(|forecast| forecast.not_checked).max(without_result);
     if waiting > 0 {
         // If some servers have been checked, the missing results are only worth a note.
         let level = if checked == 0 { ProblemLevel::Unproven } else { ProblemLevel::Note };
@@ -139,7 +137,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
 
 /// The note for a renewal condition that is false or unknown. `unknown` is the summary that all unknown conditions
 /// share.
-fn of_condition(ConditionGap { hosts, example, condition }: ConditionGap, unknown: &str) -> HealthProblem {
+fn condition_note(ConditionGap { hosts, example, condition }: ConditionGap, unknown: &str) -> HealthProblem {
     let such_as = format!("such as {example}: {}", condition.detail);
     let problem = if condition.status == ConditionStatus::False {
         let summary = blocked_renewal(hosts);

@@ -1,5 +1,5 @@
-//! Decides which releases can share a cluster with this one. `run`, `check --connect` and the health summary report
-//! the others with the same problem.
+//! Decides which releases can share a cluster with this one. `run`, `check --connect` and the health summary all report
+//! an unsupported release with the same message.
 
 use super::{HealthProblem, ProblemKind};
 

@@ -36,9 +36,8 @@ impl<'a> ServerFigures<'a> {
         Self { reports, counts: reports.overview.counts }
     }
 
-    /// Combines a figure of all instances. If each has its own servers, that is the sum. Instances that share
-    /// their records count the same servers, and any of them may have to renew them, so there it is the
-    /// maximum.
+    /// Combines a count of all instances. If each has its own servers, the result is the sum. Instances that share
+    /// their records count the same servers, and any of them may have to renew them, so the result is then the maximum.
     fn total(&self, count: impl Fn(&StatusReport) -> usize) -> usize {
         let instances = &self.reports.instances;
         let has_own_servers = |status: &&StatusReport| status.tracker.is_partial || status.cluster == "off";
@@ -56,41 +55,40 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// Like [`Self::total`], for a number in the renewal forecast.
-    pub(super) fn count(&self, count: impl Fn(&RenewalForecast) -> usize) -> usize {
+    pub(super) fn forecast_total(&self, count: impl Fn(&RenewalForecast) -> usize) -> usize {
         self.total(|status| status.forecast.as_ref().map_or(0, &count))
     }
 
-    /// Whether a condition is true for the renewal forecast of any instance.
-    pub(super) fn any(&self, holds: impl Fn(&RenewalForecast) -> bool) -> bool {
+    pub(super) fn any_forecast(&self, holds: impl Fn(&RenewalForecast) -> bool) -> bool {
         self.forecasts().any(holds)
     }
 
     /// All servers, except those that were shut down on purpose.
-    pub(super) fn all(&self) -> usize {
+    pub(super) fn server_count(&self) -> usize {
         let all =
             HostState::ALL.into_iter().map(|state| self.counts.of(state)).fold(0, usize::saturating_add);
-        all.saturating_sub(self.retired())
+        all.saturating_sub(self.retired_count())
     }
 
     /// Of the absent servers, those that were shut down on purpose.
-    fn retired(&self) -> usize {
-        self.count(|forecast| forecast.retired).min(self.counts.absent)
+    fn retired_count(&self) -> usize {
+        self.forecast_total(|forecast| forecast.retired).min(self.counts.absent)
     }
 
     /// The number of servers in service, except those that did not answer the last fleet scan.
-    pub(super) fn answering(&self) -> usize {
-        self.counts.serving.saturating_sub(self.count(|forecast| forecast.silent))
+    pub(super) fn answering_count(&self) -> usize {
+        self.counts.serving.saturating_sub(self.forecast_total(|forecast| forecast.silent))
     }
 
     /// One group of servers for each reason that preflight checks have found, the largest first.
-    pub(super) fn reasons(&self) -> Vec<PreflightGroup> {
+    pub(super) fn preflight_groups(&self) -> Vec<PreflightGroup> {
         let mut by_reason = BTreeMap::new();
         for group in self.forecasts().flat_map(|forecast| &forecast.reasons) {
             by_reason.entry(group.preflight.reason).or_insert_with(|| group.clone());
         }
 
         for (reason, group) in &mut by_reason {
-            group.hosts = self.count(|forecast| {
+            group.hosts = self.forecast_total(|forecast| {
                 forecast.reasons.iter().find(|own| own.preflight.reason == *reason).map_or(0, |own| own.hosts)
             });
         }
@@ -101,13 +99,13 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
-    pub(super) fn gaps(&self) -> Vec<ConditionGap> {
+    pub(super) fn condition_gaps(&self) -> Vec<ConditionGap> {
         let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
         let all = self.forecasts().filter_map(gaps_of).flatten();
         let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
 
         for (key, gap) in &mut by_cause {
-            gap.hosts = self.count(|forecast| {
+            gap.hosts = self.forecast_total(|forecast| {
                 gaps_of(forecast)
                     .into_iter()
                     .flatten()
@@ -120,14 +118,14 @@ impl<'a> ServerFigures<'a> {
 
     pub(super) fn problems(&self) -> Vec<HealthProblem> {
         let mut problems = self.renewal();
-        let reasons = self.reasons();
+        let reasons = self.preflight_groups();
         let failures = reasons.iter().filter(|group| group.preflight.would_fail());
         problems.extend(failures.map(|group| self.would_fail(group)));
 
         let others = [
             self.blocked(),
             self.would_shut_down(),
-            self.not_adopted(),
+            self.unknown_expiry_problem(),
             self.failing(),
             self.withheld_shutdowns(),
             self.shut_down(),
@@ -143,7 +141,7 @@ impl<'a> ServerFigures<'a> {
         problems
     }
 
-    fn count_in_need(&self) -> usize {
+    fn count_needing_attention(&self) -> usize {
         // Instances that are busy only report counts.
         let Counts { retrying, failed, pending, .. } = self.counts;
         let listed: usize = self.reports.overview.problems.iter().map(|problem| problem.hosts).sum();
@@ -151,19 +149,20 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// Such as `2 of 9 servers need attention`.
-    pub(crate) fn need_attention(&self) -> Option<String> {
-        let count = self.count_in_need();
+    pub(crate) fn attention_summary(&self) -> Option<String> {
+        let count = self.count_needing_attention();
         let need = by_number(count, "needs", "need");
-        (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
+        (count > 0)
+            .then(|| format!("{count} of {} {need} attention", servers(self.server_count().max(count))))
     }
 
     fn failing(&self) -> Option<HealthProblem> {
-        let summary = self.need_attention()?;
+        let summary = self.attention_summary()?;
         let Some(first) = self.reports.overview.problems.first() else {
             return Some(HealthProblem::bad(ProblemKind::Failing, summary).fix("quartermaster hosts"));
         };
 
-        let has_rules = self.any(|forecast| forecast.has_rules);
+        let has_rules = self.any_forecast(|forecast| forecast.has_rules);
         let reason = FailureReason::from_name(&first.advice.reason);
         let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
 
@@ -176,7 +175,11 @@ impl<'a> ServerFigures<'a> {
     /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
     /// of them.
     pub(crate) fn has_one_reason(&self) -> bool {
-        self.reports.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
+        self.reports
+            .overview
+            .problems
+            .first()
+            .is_none_or(|first| first.hosts == self.count_needing_attention())
     }
 
     fn would_fail(&self, group: &PreflightGroup) -> HealthProblem {
@@ -188,7 +191,7 @@ impl<'a> ServerFigures<'a> {
         // A failed preflight check only matters if servers are reprovisioned. That is so if an instance reaches
         // running servers and renews them, if an operator has requested it, or if a server has already refused a
         // request.
-        let reprovisions_servers = self.any(|forecast| forecast.sees_servers && forecast.renews)
+        let reprovisions_servers = self.any_forecast(|forecast| forecast.sees_servers && forecast.renews)
             || self.total(|status| status.tracker.requested) > 0
             || group.preflight.reason == Some(PreflightReason::CallRefused);
         let problem = if reprovisions_servers {
@@ -204,7 +207,7 @@ impl<'a> ServerFigures<'a> {
     /// renewal is overdue.
     fn blocked(&self) -> Option<HealthProblem> {
         let cause = self.forecasts().find_map(|forecast| forecast.blocked_by.as_ref())?;
-        let count = self.count(|forecast| forecast.blocked);
+        let count = self.forecast_total(|forecast| forecast.blocked);
 
         let problem = if self.total(|status| status.tracker.credentials.overdue) > 0 {
             HealthProblem::bad(ProblemKind::WouldFail, format!("{} cannot be renewed", servers(count)))
@@ -219,8 +222,8 @@ impl<'a> ServerFigures<'a> {
     /// Servers that the rules would shut down at their renewal, perhaps because their rows are missing from a
     /// lookup table.
     fn would_shut_down(&self) -> Option<HealthProblem> {
-        let count = self.count(|forecast| forecast.would_shut_down);
-        if count == 0 || !self.any(|forecast| forecast.sees_servers && forecast.renews) {
+        let count = self.forecast_total(|forecast| forecast.would_shut_down);
+        if count == 0 || !self.any_forecast(|forecast| forecast.sees_servers && forecast.renews) {
             return None;
         }
 
@@ -235,12 +238,12 @@ impl<'a> ServerFigures<'a> {
 
     /// Servers from another provisioner, or whose records were lost with a disk. They are not renewed, because we
     /// don't know when their credentials or their provisioning.jwt expire.
-    fn not_adopted(&self) -> Option<HealthProblem> {
+    fn unknown_expiry_problem(&self) -> Option<HealthProblem> {
         let count = self.total(|status| {
             let credentials = &status.tracker.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
-        if count == 0 || !self.any(|forecast| forecast.renews) {
+        if count == 0 || !self.any_forecast(|forecast| forecast.renews) {
             return None;
         }
 
@@ -305,7 +308,7 @@ impl<'a> ServerFigures<'a> {
         let has_provisioned_any = serving + restarting + unconfirmed > 0;
         let problem = if has_provisioned_any {
             HealthProblem::note(ProblemKind::Deferred, format!("{deferred} deferred"))
-        } else if self.any(|forecast| forecast.sees_servers) {
+        } else if self.any_forecast(|forecast| forecast.sees_servers) {
             HealthProblem::bad(ProblemKind::Deferred, format!("{text}, and no server is in service"))
                 .because(example)
         } else {
@@ -336,14 +339,14 @@ impl<'a> ServerFigures<'a> {
     /// Servers that no longer respond. That is a problem if they are more than half of all servers, and otherwise a
     /// note.
     fn absent(&self) -> Option<HealthProblem> {
-        let absent = self.counts.absent - self.retired();
-        let silent = absent + self.counts.serving - self.answering();
+        let absent = self.counts.absent - self.retired_count();
+        let silent = absent + self.counts.serving - self.answering_count();
         if silent == 0 {
             return None;
         }
 
-        let text = format!("{silent} of {} stopped responding", servers(self.all()));
-        let problem = if silent > self.all() / 2 {
+        let text = format!("{silent} of {} stopped responding", servers(self.server_count()));
+        let problem = if silent > self.server_count() / 2 {
             HealthProblem::bad(ProblemKind::Absent, text)
         } else {
             HealthProblem::note(ProblemKind::Absent, format!("{silent} not responding")).text(text)
@@ -358,7 +361,7 @@ impl<'a> ServerFigures<'a> {
     /// Absent servers whose credentials have expired, so that they can't connect. The rescue script on such a
     /// server returns it to provisioning mode.
     fn locked_out(&self) -> Option<HealthProblem> {
-        let count = self.count(|forecast| forecast.locked_out);
+        let count = self.forecast_total(|forecast| forecast.locked_out);
         if count == 0 {
             return None;
         }
@@ -374,7 +377,7 @@ impl<'a> ServerFigures<'a> {
 
     /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now.
     fn outdated(&self) -> Option<HealthProblem> {
-        let count = self.count(|forecast| forecast.outdated);
+        let count = self.forecast_total(|forecast| forecast.outdated);
         (count > 0).then(|| {
             HealthProblem::note(ProblemKind::Outdated, format!("{count} outdated"))
                 .text(format!(
@@ -389,7 +392,7 @@ impl<'a> ServerFigures<'a> {
     /// Servers that were up to date at their last preflight check, but have not been checked since the
     /// configuration changed.
     fn uncompared(&self) -> Option<HealthProblem> {
-        let count = self.count(|forecast| forecast.same_before_change);
+        let count = self.forecast_total(|forecast| forecast.same_before_change);
         (count > 0).then(|| {
             HealthProblem::note(
                 ProblemKind::Outdated,
@@ -402,10 +405,9 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
-    /// If the deployment binds each name to the host key of one machine: the running servers without such a
-    /// binding.
+    /// The running servers whose name is not bound to a host key, if the deployment uses admission.
     fn unbound(&self) -> Option<HealthProblem> {
-        let count = self.count(|forecast| forecast.unbound);
+        let count = self.forecast_total(|forecast| forecast.unbound);
         (count > 0).then(|| {
             HealthProblem::note(ProblemKind::Unbound, format!("{count} not bound to a host key"))
                 .text(format!("no host key is bound to the name of {}", servers(count)))
@@ -421,7 +423,7 @@ impl<'a> ServerFigures<'a> {
     pub(crate) fn limited_rollback(&self) -> Option<String> {
         let example =
             self.forecasts().filter_map(|forecast| forecast.limited_rollback_example.as_ref()).min()?;
-        let count = servers(self.count(|forecast| forecast.limited_rollback));
+        let count = servers(self.forecast_total(|forecast| forecast.limited_rollback));
 
         Some(format!(
             "rollback is limited for {count} without a verified SSH host key, such as {example}. Install \
