@@ -179,9 +179,9 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         ));
         return Exit::Usage;
     };
-    // `init` may have made this configuration for another directory. The user didn't choose it, so say that.
+    // The user didn't choose this file, and `init` may have generated it for another directory.
     if args.config.is_none() {
-        check::copy::note_destination(&file);
+        check::copy::note_if_generated_elsewhere(&file);
     }
 
     let (config, rules, mut faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);

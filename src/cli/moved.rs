@@ -1,6 +1,6 @@
-//! Refuses the commands that belong to `quartermaster-mesh` and `quartermaster-lab`, and names their present form.
+//! Refuses the commands that belong to `quartermaster-mesh` and `quartermaster-lab`, and names their replacement.
 //!
-//! A copied systemd unit may still start one of them. Its journal then shows what to change.
+//! A copied systemd unit may still start one of them. Its log then shows what to change.
 
 use std::ffi::OsString;
 

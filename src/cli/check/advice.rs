@@ -1,5 +1,5 @@
-//! What a deployment lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing
-//! here keeps an instance from starting. docs/switching.md goes through the same in order.
+//! Finds what a deployment lacks for confirming, renewing and comparing its servers, and suggests the lines to add.
+//! Nothing here keeps an instance from starting. docs/switching.md covers these settings in the same order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use crate::daemon::settings;
 use crate::daemon::steps::known_steps;
 
 /// The `renewal.put_back_within` that `init` writes.
-const USUAL_DEADLINE: Duration = Duration::from_secs(90);
+const RECOMMENDED_ROLLBACK_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Warns of settings that don't protect servers as the operator may expect.
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
-    protection(config, faults);
+    warn_of_missing_fleet(config, faults);
     if let Some(rules) = rules {
-        replies(config, rules, faults);
+        warn_of_rule_replies(config, rules, faults);
     }
-    rollback_identity(config, faults);
-    deadline(config, faults);
-    shared_steps(config, faults);
+    warn_of_ineffective_renewal_settings(config, faults);
+    warn_of_rollback_deadline(config, faults);
+    warn_of_unshared_once_steps(config, faults);
     if config.renewal.enabled {
-        steps_at_renewal(config, faults);
+        warn_of_steps_failing_at_renewal(config, faults);
     }
 }
 
@@ -76,9 +76,8 @@ fn fleet_line(config: &Config) -> String {
     format!("fleet: {{{credentials}collectives: [{}]}}", config.default_collective())
 }
 
-/// Warns if the canary rollout, which pauses provisioning when servers don't come up, has no fleet connection to ping
-/// them.
-fn protection(config: &Config, faults: &mut Faults) {
+/// The canary rollout needs the fleet connection to find out whether servers come back.
+fn warn_of_missing_fleet(config: &Config, faults: &mut Faults) {
     if config.canary.enabled && config.fleet.is_none() {
         let what = "this section is not set, so Quartermaster cannot confirm that servers restart, detect duplicate \
                     identities, or pause provisioning when servers do not come back";
@@ -87,7 +86,7 @@ fn protection(config: &Config, faults: &mut Faults) {
 }
 
 /// Warns of policies that don't do what they seem to, and of replies after which a server can't be renewed.
-fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
+fn warn_of_rule_replies(config: &Config, rules: &Rules, faults: &mut Faults) {
     let network = settings::network(config);
     let admins = admin_callers(config);
     let mut reported = BTreeSet::new();
@@ -120,8 +119,7 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
     }
 }
 
-/// Warns of what would keep a server from being rolled back.
-fn rollback_identity(config: &Config, faults: &mut Faults) {
+fn warn_of_ineffective_renewal_settings(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     let signs = config.attempt.features.ed25519 || config.vault.certificates.is_some();
     let can_roll_back = config.fleet.is_some() && signs;
@@ -141,7 +139,7 @@ fn rollback_identity(config: &Config, faults: &mut Faults) {
 }
 
 /// Without a deadline, warns of each step that can keep a reprovisioned server out of service for long.
-fn deadline(config: &Config, faults: &mut Faults) {
+fn warn_of_rollback_deadline(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     if renewal.rollback_within.is_some() && !renewal.rollback {
         faults.warning(
@@ -152,14 +150,14 @@ fn deadline(config: &Config, faults: &mut Faults) {
     }
 
     // With `never`, the operator has decided to wait.
-    let has_decided = renewal.rollback && faults.is_set("renewal.put_back_within");
-    if has_decided || !renewal.enabled {
+    let is_deadline_set = renewal.rollback && faults.is_set("renewal.put_back_within");
+    if is_deadline_set || !renewal.enabled {
         return;
     }
 
     for step in config.steps.all() {
-        let how_long = match longest_time(config, step) {
-            Some(time) if time <= USUAL_DEADLINE => continue,
+        let how_long = match max_step_duration(config, step) {
+            Some(time) if time <= RECOMMENDED_ROLLBACK_DEADLINE => continue,
             Some(time) => format!("for {}", rounded(time)),
             None => "indefinitely".to_owned(),
         };
@@ -171,7 +169,7 @@ fn deadline(config: &Config, faults: &mut Faults) {
 }
 
 /// How long all attempts of a step may take. `None` if they have no timeout.
-fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
+fn max_step_duration(config: &Config, step: &StepConfig) -> Option<Duration> {
     let of_provider = || {
         let provider = config.providers.get(&step.provider)?;
         let action = provider.probed.as_ref().and_then(|schema| schema.actions.get(&step.action));
@@ -182,7 +180,7 @@ fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
     (!timeout.is_zero()).then(|| timeout.saturating_mul(step.tries))
 }
 
-fn shared_steps(config: &Config, faults: &mut Faults) {
+fn warn_of_unshared_once_steps(config: &Config, faults: &mut Faults) {
     if config.canary.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
         let what = "this key is not set, so instances don't share which `once` steps have run: another instance may \
                     repeat a completed step, and can't run an outstanding step";
@@ -194,8 +192,7 @@ fn shared_steps(config: &Config, faults: &mut Faults) {
     }
 }
 
-/// Warns of steps that would fail at a renewal.
-fn steps_at_renewal(config: &Config, faults: &mut Faults) {
+fn warn_of_steps_failing_at_renewal(config: &Config, faults: &mut Faults) {
     // A step with an error fails for new servers too.
     if !faults.may_start() {
         return;

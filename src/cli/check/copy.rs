@@ -10,16 +10,16 @@ use quartermaster_common::cli::out::say;
 use crate::config::{INITIALISED_FILE, PACKAGED_FILE};
 use crate::site::install::destination;
 
-/// Whether `check` is to check this configuration of `init`, and not the service's. Says which, if there are
-/// two.
-pub(super) fn is_checked_here(file: &Path) -> bool {
+/// Whether `check` should check this configuration from `init` instead of the service's. Prints a note if both may
+/// exist.
+pub(super) fn announce_and_choose_local(file: &Path) -> bool {
     let packaged = Path::new(PACKAGED_FILE);
-    // The paths in its choria.cfg tell which directory the files are made for. `None` if it is their own.
+    // The paths in its choria.cfg show which directory the files were generated for. `None` if they are already there.
     let made_for = file.parent().and_then(destination);
     let is_made_for_service = made_for.as_deref() == packaged.parent();
 
     if !is_made_for_service {
-        note_destination(file);
+        note_if_generated_elsewhere(file);
 
         // An error is no proof of absence: perhaps only the service can look into its directory.
         let may_have_service = !matches!(packaged.try_exists(), Ok(false));
@@ -45,8 +45,8 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
     false
 }
 
-/// Says so if this configuration of `init` is made for another directory.
-pub(crate) fn note_destination(file: &Path) {
+/// Prints a note if this configuration from `init` was generated for another directory.
+pub(crate) fn note_if_generated_elsewhere(file: &Path) {
     if let Some(home) = file.parent().and_then(destination) {
         say(&format!(
             "note: using {INITIALISED_FILE}, which was generated for {}; the files there may differ. If this \

@@ -26,7 +26,7 @@ use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketType, socket};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use super::service::open_for_service;
+use super::service::how_to_allow_writes;
 use super::{steps, wrapper};
 use crate::config::settings::Config;
 use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS};
@@ -35,7 +35,6 @@ use crate::daemon::{fleet_networks, settings};
 use crate::environment::SystemContext;
 use crate::unix_account::{UnixAccount, how_to_close, how_to_read, user_name};
 
-/// The permission bit that lets everybody write.
 const WORLD_WRITABLE: u32 = 0o002;
 /// The permission bits of users who are neither the owner nor in the group.
 const WORLD_ACCESSIBLE: u32 = 0o007;
@@ -49,44 +48,43 @@ pub(crate) fn examine(
     system: &SystemContext<'_>,
     faults: &mut Faults,
 ) -> BTreeMap<String, Arc<Schema>> {
-    let path = OsString::from(system.env.get("PATH").unwrap_or_default());
+    let search_path = OsString::from(system.env.get("PATH").unwrap_or_default());
     match &config.helper_runs.user {
-        None => helper(config, &path, faults),
+        None => examine_helper(config, &search_path, faults),
         Some(user) => {
             // The service manager sets this variable. In the service itself, a missing permission is final,
             // while a user who runs `check` may just lack the capabilities that the service will have.
             let is_service = system.env.get("STATE_DIRECTORY").is_some();
             let severity = if is_service { Severity::Error } else { Severity::Warning };
-            helper_as(user, config, &path, severity, faults);
+            examine_helper_as(user, config, &search_path, severity, faults);
         }
     }
 
-    secrets(config, faults);
-    caller(config, faults);
+    examine_secrets(config, faults);
+    examine_caller_name(config, faults);
 
     for provider in config.providers.values() {
-        program_of(config, provider, &path, faults);
+        examine_provider_program(config, provider, &search_path, faults);
     }
     // A wrong step is a mistake in the configuration's text, unlike the other problems, which are about
     // files.
     let schemas = faults.with_kind(FaultKind::Config, |faults| steps::examine(config, faults));
 
-    log_file(config, system, faults);
-    state_dir(config, faults);
-    web_files(config, faults);
-    config_file(&config.yaml_file, faults);
-    config_file(&config.choria_file, faults);
+    examine_log_file(config, system, faults);
+    examine_state_dir(config, faults);
+    examine_web_files(config, faults);
+    warn_of_readable_secret(&config.yaml_file, faults);
+    warn_of_readable_secret(&config.choria_file, faults);
     schemas
 }
 
 /// Loads only the keys, tokens and certificates.
 pub(crate) fn examine_credentials(config: &Config, faults: &mut Faults) {
-    secrets(config, faults);
-    web_files(config, faults);
+    examine_secrets(config, faults);
+    examine_web_files(config, faults);
 }
 
-/// Checks that the journal can use its directory.
-fn state_dir(config: &Config, faults: &mut Faults) {
+fn examine_state_dir(config: &Config, faults: &mut Faults) {
     let Some(folder) = &config.state_dir else { return };
     let Err(error) = journal::examine(folder) else { return };
 
@@ -104,7 +102,7 @@ fn state_dir(config: &Config, faults: &mut Faults) {
 }
 
 /// Checks keys, tokens and certificates by loading them as the vault does.
-fn secrets(config: &Config, faults: &mut Faults) {
+fn examine_secrets(config: &Config, faults: &mut Faults) {
     const PROVIDER: &str = "plugin.security.provider";
     // A signing key whose tokens our own brokers refuse does no harm if servers are sent to another network.
     let foreign_signer = if settings::servers_join_own_network(config) {
@@ -126,7 +124,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
         );
     }
 
-    if config.control.has_login() {
+    if config.control.has_own_connection() {
         let own = settings::plain_vault(&config.control, &config.identity);
         found.extend(examine_keys(&own, vault::VaultSeverity::Refuse, clock::now()));
     }
@@ -176,7 +174,7 @@ fn report_vault_faults(found: Vec<vault::VaultFault>, faults: &mut Faults) {
 
         let (severity, help) = match fault.severity {
             vault::VaultSeverity::Warn => (Severity::Warning, String::new()),
-            vault::VaultSeverity::Refuse => (Severity::Error, how_to_load(&fault.path)),
+            vault::VaultSeverity::Refuse => (Severity::Error, fix_for_unloadable(&fault.path)),
         };
         let shown = fault.path.map_or_default(|path| path.display().to_string());
         let what = if fault.message.contains(&shown) {
@@ -189,7 +187,7 @@ fn report_vault_faults(found: Vec<vault::VaultFault>, faults: &mut Faults) {
 }
 
 /// Running servers only accept a request if the certificate has the name of its caller.
-fn caller(config: &Config, faults: &mut Faults) {
+fn examine_caller_name(config: &Config, faults: &mut Faults) {
     let Security::File { certificate, .. } = &config.security else { return };
     let Some(own) = vault::own_certificate(certificate) else { return };
     if own.has_name(&config.certname) {
@@ -216,35 +214,42 @@ fn caller(config: &Config, faults: &mut Faults) {
     );
 }
 
-/// Checks that the current user can start the helper. `path` is the value of `PATH`.
-fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
+/// Checks that the current user can start the helper.
+fn examine_helper(config: &Config, search_path: &OsString, faults: &mut Faults) {
     let program = config.helper.program.as_str();
     if program.is_empty() {
         return;
     }
 
-    let found = find_program(Path::new(program), path);
+    let found = find_program(Path::new(program), search_path);
     if found.is_none() && !program.contains('/') {
-        let what = format!("`{program}` is not in the PATH ({})", path.to_string_lossy());
+        let what = format!("`{program}` is not in the PATH ({})", search_path.to_string_lossy());
         faults.error("helper", what, "use the absolute path of the helper");
         return;
     }
 
     let file = found.unwrap_or_else(|| program.into());
-    let can_start = startable("helper", &file, path, "install the helper, or correct the path", faults);
+    let can_start =
+        examine_executable("helper", &file, search_path, "install the helper, or correct the path", faults);
 
     // `setpriv`, which starts the helper as another user, passes a script without `#!` to the shell.
     if can_start && config.helper_runs.user.is_none() {
-        interpreter_line("helper", &file, faults);
+        require_interpreter_line("helper", &file, faults);
     }
-    wrapper::examine(config, path, faults);
+    wrapper::examine(config, search_path, faults);
 }
 
 /// Checks the helper with the permissions of the user that runs it. `severity` applies if this process can't
 /// switch to that user.
-fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, faults: &mut Faults) {
+fn examine_helper_as(
+    user: &str,
+    config: &Config,
+    search_path: &OsString,
+    severity: Severity,
+    faults: &mut Faults,
+) {
     const KEY: &str = "helper_user";
-    if find_program(Path::new(SETPRIV), path).is_none() {
+    if find_program(Path::new(SETPRIV), search_path).is_none() {
         let what =
             format!("running the helper as another user requires `{SETPRIV}`, which is not in the PATH");
         faults.error(KEY, what, "install util-linux");
@@ -262,8 +267,8 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
     let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::KILL;
     let may_switch_user = capabilities(None).is_ok_and(|sets| sets.effective.contains(needed));
     if may_switch_user {
-        // `act` runs the check as that user, without capabilities.
-        let checked = account.act(CapabilitySet::empty(), || helper(config, path, faults));
+        // The check runs as that user, without capabilities.
+        let checked = account.act(CapabilitySet::empty(), || examine_helper(config, search_path, faults));
         if checked.is_ok() {
             return;
         }
@@ -275,7 +280,13 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
 
 /// Reports why the current user can't start this program, or that other users can modify it. Returns true if
 /// it can be started.
-pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mut Faults) -> bool {
+pub(super) fn examine_executable(
+    key: &str,
+    program: &Path,
+    search_path: &OsString,
+    hint: &str,
+    faults: &mut Faults,
+) -> bool {
     let shown = program.display();
     let user = user_name();
 
@@ -292,7 +303,7 @@ pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, 
             (format!("`{shown}` is not executable by the user `{user}`"), format!("chmod 0755 {shown}"))
         }
         Ok(metadata) => {
-            if let Some(why) = missing_interpreter(program, path) {
+            if let Some(why) = missing_interpreter(program, search_path) {
                 let help = "install the interpreter, or correct the first line of the script";
                 faults.error(key, format!("`{shown}` cannot be started by the user `{user}`: {why}"), help);
                 return false;
@@ -304,7 +315,7 @@ pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, 
                 );
                 faults.warning(key, what, &format!("chmod 0755 {shown}"));
             }
-            writable_by_all(key, program, &metadata, faults);
+            warn_if_world_writable(key, program, &metadata, faults);
             return true;
         }
     };
@@ -313,7 +324,12 @@ pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, 
     false
 }
 
-pub(super) fn writable_by_all(key: &str, program: &Path, metadata: &std::fs::Metadata, faults: &mut Faults) {
+pub(super) fn warn_if_world_writable(
+    key: &str,
+    program: &Path,
+    metadata: &std::fs::Metadata,
+    faults: &mut Faults,
+) {
     if metadata.permissions().mode() & WORLD_WRITABLE != 0 {
         let shown = program.display();
         let what = format!("every user on this machine can modify `{shown}`");
@@ -321,7 +337,7 @@ pub(super) fn writable_by_all(key: &str, program: &Path, metadata: &std::fs::Met
     }
 }
 
-fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
+fn require_interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
     if lacks_interpreter_line(program) {
         let what = format!("`{}` cannot be started: it does not begin with `#!`", program.display());
         faults.error(
@@ -333,7 +349,12 @@ fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
 }
 
 /// Checks that a provider's program exists, is executable and matches the pinned digest, without starting it.
-fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, faults: &mut Faults) {
+fn examine_provider_program(
+    config: &Config,
+    provider: &ProviderSettings,
+    search_path: &OsString,
+    faults: &mut Faults,
+) {
     let key = format!("providers.{}.source", provider.name);
     if let ProviderSource::Builtin(builtin) = provider.source {
         let allowed = &config.allowed_providers;
@@ -356,7 +377,7 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
         return;
     }
 
-    let can_start = startable(&key, program, path, hint, faults);
+    let can_start = examine_executable(&key, program, search_path, hint, faults);
     if can_start && let Err(error) = provider.trust().verify(program) {
         let help = "check who changed the executable, or correct sha256, providers_dir or providers_allow";
         faults.error(&key, error.to_string(), help);
@@ -364,7 +385,7 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
 }
 
 /// Checks that the current user can write the log file, and that other users can't read it.
-fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
+fn examine_log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     const KEY: &str = "logfile";
     let LogTarget::File(file) = &config.logfile else { return };
     let file = system.absolute(file);
@@ -388,7 +409,7 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     }
 
     if metadata.is_ok_and(|metadata| metadata.is_file())
-        && let Some(mode) = mode_with(NOT_PRIVATE, &file)
+        && let Some(mode) = mode_if_granting(NOT_PRIVATE, &file)
     {
         let what =
             format!("other users can read or change the log file `{}` (mode {mode:04o})", file.display());
@@ -396,8 +417,7 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     }
 }
 
-/// What to do if one of these files can't be loaded.
-fn how_to_load<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> String {
+fn fix_for_unloadable<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> String {
     let help = files.into_iter().find_map(|file| how_to_read(file));
     help.unwrap_or_else(|| "correct the path or the file".to_owned())
 }
@@ -405,24 +425,24 @@ fn how_to_load<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> String {
 /// How to give the current user write access to this file or directory after `error`.
 fn how_to_write(path: &Path, error: &std::io::Error, otherwise: &str) -> String {
     match error.kind() {
-        ErrorKind::ReadOnlyFilesystem => open_for_service(path),
+        ErrorKind::ReadOnlyFilesystem => how_to_allow_writes(path),
         ErrorKind::NotFound => format!("install -d -o {} {}", user_name(), path.display()),
         _ => otherwise.to_owned(),
     }
 }
 
 /// The mode of the file if it grants any of these permissions.
-fn mode_with(permissions: u32, file: &Path) -> Option<u32> {
+fn mode_if_granting(permissions: u32, file: &Path) -> Option<u32> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode() & 0o7777;
     (mode & permissions != 0).then_some(mode)
 }
 
 /// Warns if everybody can read a configuration file that contains a secret.
-fn config_file(file: &Path, faults: &mut Faults) {
+fn warn_of_readable_secret(file: &Path, faults: &mut Faults) {
     let is_set_here = |key: &str| faults.place(key).is_some_and(|(at, _)| at.file_name() == file.file_name());
     let Some(key) = SECRET_KEYS.iter().find(|key| is_set_here(key)) else { return };
 
-    if let Some(mode) = mode_with(WORLD_ACCESSIBLE, file) {
+    if let Some(mode) = mode_if_granting(WORLD_ACCESSIBLE, file) {
         let what = format!(
             "this value is a secret, but every user on this machine can read the file (mode {mode:04o})"
         );
@@ -430,32 +450,31 @@ fn config_file(file: &Path, faults: &mut Faults) {
     }
 }
 
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENS: &str = "0A";
+const TCP_LISTEN_STATE: &str = "0A";
 
 /// Loads the tokens and the certificate as the listener does.
-fn web_files(config: &Config, faults: &mut Faults) {
+fn examine_web_files(config: &Config, faults: &mut Faults) {
     let web = &config.web;
-    token("web.admin_token_file", web.admin_token_file.as_deref(), faults);
-    token("web.read_token_file", web.read_token_file.as_deref(), faults);
+    examine_token_file("web.admin_token_file", web.admin_token_file.as_deref(), faults);
+    examine_token_file("web.read_token_file", web.read_token_file.as_deref(), faults);
 
     if let Some(files) = &config.listen_tls {
         if let Err(error) = read_certificate(files) {
-            let help = how_to_load([&files.certificate, &files.key]);
+            let help = fix_for_unloadable([&files.certificate, &files.key]);
             faults.error("listen_tls.certificate", text::chain(&error), &help);
         }
-        private_key(&files.key, "listen_tls.key", faults);
+        warn_of_exposed_key(&files.key, "listen_tls.key", faults);
     }
 }
 
 /// Checks whether the service can listen on its address. A port used by the running instance counts as free.
-pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
+pub(super) fn examine_web_listener(config: &Config, faults: &mut Faults) {
     let Some(listen) = config.listen else { return };
     let (key, address, bound) = match listen {
-        ListenAddress::At(address) => ("listen", address, bind(address)),
+        ListenAddress::At(address) => ("listen", address, try_bind(address)),
         ListenAddress::Everywhere { port } => {
             let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-            let bound = bind((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| bind(ipv4));
+            let bound = try_bind((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| try_bind(ipv4));
             ("monitor_port", ipv4, bound)
         }
     };
@@ -463,7 +482,7 @@ pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
 
     let port = address.port();
     let is_used_by_instance =
-        || config.state_dir.as_deref().is_some_and(journal::is_in_use) && is_own_port(port);
+        || config.state_dir.as_deref().is_some_and(journal::is_in_use) && current_user_listens_on(port);
     let help = match error {
         Errno::ADDRINUSE if is_used_by_instance() => return,
         Errno::ADDRINUSE => format!(
@@ -480,22 +499,21 @@ pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
 }
 
 /// Fails if another program listens on the address. The socket never listens, so it doesn't disturb anyone.
-fn bind(address: SocketAddr) -> rustix::io::Result<()> {
+fn try_bind(address: SocketAddr) -> rustix::io::Result<()> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = socket(family, SocketType::STREAM, None)?;
     set_socket_reuseaddr(&socket, true)?;
     rustix::net::bind(&socket, &address)
 }
 
-/// True if the current user listens on this port.
-fn is_own_port(port: u16) -> bool {
+fn current_user_listens_on(port: u16) -> bool {
     let port_suffix = format!(":{port:04X}");
     let user = rustix::process::geteuid().to_string();
 
     let is_own_listener = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, local_address, _, state, _, _, _, uid, ..] = fields[..] else { return false };
-        state == LISTENS && local_address.ends_with(&port_suffix) && uid == user
+        state == TCP_LISTEN_STATE && local_address.ends_with(&port_suffix) && uid == user
     };
 
     ["/proc/net/tcp", "/proc/net/tcp6"].iter().any(|file| {
@@ -504,7 +522,7 @@ fn is_own_port(port: u16) -> bool {
     })
 }
 
-fn token(key: &str, path: Option<&Path>, faults: &mut Faults) {
+fn examine_token_file(key: &str, path: Option<&Path>, faults: &mut Faults) {
     let Some(file) = path else { return };
     if let Err(error) = read_token(file) {
         let path = file.display();
@@ -520,8 +538,8 @@ fn token(key: &str, path: Option<&Path>, faults: &mut Faults) {
 }
 
 /// Warns if a private key is writable by its group or accessible for everybody.
-fn private_key(path: &Path, key: &str, faults: &mut Faults) {
-    if let Some(mode) = mode_with(NOT_PRIVATE, path) {
+fn warn_of_exposed_key(path: &Path, key: &str, faults: &mut Faults) {
+    if let Some(mode) = mode_if_granting(NOT_PRIVATE, path) {
         let what =
             format!("other users can read or change the private key `{}` (mode {mode:04o})", path.display());
         faults.warning(key, what, &how_to_close(path));

@@ -39,7 +39,8 @@ use crate::api::{HealthProblem, ProblemKind, ProblemLevel};
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
 use crate::config::{
-    ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, default_file, initialised_file,
+    ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, default_file, initialised_file,
+    why_default_is_inaccessible,
 };
 use crate::daemon::{ConnectError, ConnectReport, connect_check, network_checks, pki_check};
 use crate::environment;
@@ -163,11 +164,10 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = environment::system_context();
 
     // The files that `init` wrote into this directory are run by the current user, not by the service.
-    // `is_checked_here` chooses between them and the service's files.
     if args.config.is_none()
         && args.user.is_none()
         && let Some(file) = initialised_file(&system)
-        && copy::is_checked_here(&file)
+        && copy::announce_and_choose_local(&file)
     {
         return Ok(inspect(&CheckArgs { config: Some(file), ..args.clone() }, &system, None));
     }
@@ -178,9 +178,8 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
         None => Ok(None),
     };
     let Some(service) = service.map_err(|error| error.to_string())? else {
-        // Say so if the user lacks the rights for the default file.
         if args.config.is_none()
-            && let Some(why) = closed_default(&system)
+            && let Some(why) = why_default_is_inaccessible(&system)
         {
             say(&format!("note: {why}\n"));
         }
@@ -227,10 +226,9 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
         if faults.may_start() {
             if args.connect {
                 untested = "";
-                broker = faults.with_kind(FaultKind::Broker, |faults| connect(config, faults));
-                tested_networks =
-                    faults.with_kind(FaultKind::Broker, |faults| connect_networks(config, faults));
-                tested_in_vault = faults.with_kind(FaultKind::Broker, |faults| ask_vault(config, faults));
+                broker = faults.with_kind(FaultKind::Broker, |faults| test_broker(config, faults));
+                tested_networks = faults.with_kind(FaultKind::Broker, |faults| test_networks(config, faults));
+                tested_in_vault = faults.with_kind(FaultKind::Broker, |faults| test_vault(config, faults));
             } else if uses_vault(config) {
                 untested =
                     " Add --connect to test the broker connection, and the token, role and CA in Vault.";
@@ -240,7 +238,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
         }
         // This comes last, because an instance starts and connects even if the rules fail for some servers.
         if let (Some(file), Some(_)) = (&config.rules, &rules) {
-            faults.absorb(rules::faults_of_rows(file));
+            faults.absorb(rules::row_errors(file));
         }
         faults.sort();
     }
@@ -249,7 +247,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let advice = config.as_ref().filter(|_| ok).map_or_default(|config| advice::next_steps(config, &faults));
     let tested = match config {
         Some(config) if ok => {
-            [tested(&config, &faults, broker.as_ref()), tested_networks, tested_in_vault].concat()
+            [successful_tests(&config, &faults, broker.as_ref()), tested_networks, tested_in_vault].concat()
         }
         _ => Vec::new(),
     };
@@ -267,7 +265,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
 
 /// Checks what else a start needs: the listener's port, the service's sandbox and the helper's schema.
 fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: &mut Faults) {
-    examine::web_listener(config, faults);
+    examine::examine_web_listener(config, faults);
     if let Some(service) = service {
         service.examine(config, faults);
     }
@@ -276,8 +274,7 @@ fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: 
     }
 }
 
-/// Tests the connection to the broker.
-fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
+fn test_broker(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
         Ok((report, problems)) => {
             report_connection_problems(problems, faults);
@@ -297,7 +294,7 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
 }
 
 /// Tests the connection to each entry of `fleet.networks`. Returns a line for each that has no error.
-fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
+fn test_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
     let Some(fleet) = config.fleet.as_ref().filter(|fleet| !fleet.networks.is_empty()) else {
         return Vec::new();
     };
@@ -338,7 +335,7 @@ fn uses_vault(config: &Config) -> bool {
 }
 
 /// Tests the token, the role and the CA in Vault. Returns a line for each successful test.
-fn ask_vault(config: &Config, faults: &mut Faults) -> Vec<String> {
+fn test_vault(config: &Config, faults: &mut Faults) -> Vec<String> {
     if !uses_vault(config) {
         return Vec::new();
     }
@@ -390,8 +387,7 @@ fn problem_count(faults: &Faults) -> String {
     }
 }
 
-/// One line for each successful test.
-fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> Vec<String> {
+fn successful_tests(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> Vec<String> {
     let yaml = config.yaml_file.display();
     let choria = config.choria_file.display();
     let mut list = vec![format!("configuration files {yaml} and {choria}")];

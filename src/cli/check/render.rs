@@ -31,8 +31,8 @@ pub(crate) fn render(faults: &Faults, style: Style) -> String {
     let mut text = String::new();
     for fault in faults.list() {
         match style {
-            Style::Lines => line(&mut text, fault),
-            Style::Excerpts { color } => excerpt(&mut text, fault, faults, color),
+            Style::Lines => write_line(&mut text, fault),
+            Style::Excerpts { color } => write_excerpt(&mut text, fault, faults, color),
         }
     }
     text
@@ -52,7 +52,7 @@ fn location(fault: &Fault) -> String {
     format!("{}:{place} ", plain_text(&file.to_string_lossy(), false))
 }
 
-fn line(text: &mut String, fault: &Fault) {
+fn write_line(text: &mut String, fault: &Fault) {
     text.push_str(&location(fault));
     let _ = write!(text, "{}: {}", severity_name(fault.severity), message(fault));
     if let Some(help) = &fault.help {
@@ -81,7 +81,7 @@ fn snippet<'a>(fault: &Fault, faults: &'a Faults) -> Option<Snippet<'a, Annotati
     Some(Snippet::source(content).path(path).annotation(AnnotationKind::Primary.span(span)))
 }
 
-fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
+fn write_excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
     let level = match fault.severity {
         Severity::Error => Level::ERROR,
         Severity::Warning => Level::WARNING,

@@ -43,8 +43,8 @@ pub(super) fn run(file: &Path, prints_json: bool, out: &mut Out) -> Exit {
     exit_for(ok)
 }
 
-/// The errors that evaluating valid rules for each row of their inventory reveals.
-pub(super) fn faults_of_rows(file: &Path) -> Faults {
+/// Evaluates valid rules for each row of their inventory, and returns the errors.
+pub(super) fn row_errors(file: &Path) -> Faults {
     let (_, faults) = validate_rules(file);
     faults.only(|fault| fault.severity == Severity::Error)
 }

@@ -52,12 +52,12 @@ pub(super) struct InstalledService {
 impl InstalledService {
     /// The service installed on this machine. `None` if there is neither a unit nor the packaged user.
     pub(super) fn installed() -> Result<Option<Self>, AccountError> {
-        let unit = properties();
+        let unit = unit_properties();
         let get = |name: &str| unit.get(name).map(String::as_str).filter(|value| !value.is_empty());
 
         let (user, capabilities) = match get("LoadState") {
             Some("loaded") => {
-                let capabilities = capabilities(get("AmbientCapabilities").unwrap_or_default());
+                let capabilities = parse_capabilities(get("AmbientCapabilities").unwrap_or_default());
                 (get("User").unwrap_or("root"), capabilities)
             }
             _ if UnixAccount::find(USER, None, &[]).is_ok() => (USER, PACKAGED_CAPABILITIES),
@@ -67,7 +67,7 @@ impl InstalledService {
         let groups: Vec<&str> = get("SupplementaryGroups").unwrap_or_default().split_whitespace().collect();
         let account = UnixAccount::find(user, get("Group"), &groups)?;
 
-        let mut environment = variables(&account, PATH);
+        let mut environment = base_environment(&account, PATH);
         // Without systemd, assume the packaged state directory, which has the name of the user.
         let state = if unit.contains_key("StateDirectory") { get("StateDirectory") } else { Some(USER) };
         if let Some(folder) = state.and_then(|folders| folders.split_whitespace().next()) {
@@ -75,11 +75,11 @@ impl InstalledService {
         }
 
         // As in systemd, the files override `Environment=`.
-        environment.extend(assignments(get("Environment").unwrap_or_default()));
+        environment.extend(parse_assignments(get("Environment").unwrap_or_default()));
         for file in get("EnvironmentFiles").unwrap_or_default().lines() {
             // A line looks like `/etc/default/quartermaster (ignore_errors=yes)`.
             let file = file.split(" (").next().unwrap_or(file);
-            environment.extend(file_assignments(&read_text(file, SMALL_FILE).unwrap_or_default()));
+            environment.extend(parse_environment_file(&read_text(file, SMALL_FILE).unwrap_or_default()));
         }
 
         Ok(Some(Self { account, capabilities, environment, unit }))
@@ -88,7 +88,7 @@ impl InstalledService {
     /// The environment if `user` started the program from the current shell.
     pub(crate) fn of_user(user: &str, env: &dyn Environment) -> Result<Self, AccountError> {
         let account = UnixAccount::find(user, None, &[])?;
-        let mut environment = variables(&account, &env.get("PATH").unwrap_or_default());
+        let mut environment = base_environment(&account, &env.get("PATH").unwrap_or_default());
         if let Some(folder) = env.get("STATE_DIRECTORY") {
             environment.insert("STATE_DIRECTORY".to_owned(), folder);
         }
@@ -108,7 +108,7 @@ impl InstalledService {
             let Some(folder) = folder else { continue };
             if unit_has("ProtectSystem", "strict") && !self.may_write_to(folder) {
                 let what = format!("{UNIT} is not allowed to write to `{}`", folder.display());
-                faults.error(key, what, &open_for_service(folder));
+                faults.error(key, what, &how_to_allow_writes(folder));
             }
         }
 
@@ -123,7 +123,6 @@ impl InstalledService {
         }
     }
 
-    /// True if the unit lets the service write to this directory.
     fn may_write_to(&self, folder: &Path) -> bool {
         let allows = |(property, base): (&str, &str)| {
             let mut names = self.unit.get(property).map_or("", String::as_str).split_whitespace();
@@ -136,7 +135,7 @@ impl InstalledService {
 }
 
 /// How to let the service write to a directory that its unit closes.
-pub(super) fn open_for_service(folder: &Path) -> String {
+pub(super) fn how_to_allow_writes(folder: &Path) -> String {
     format!(
         "make the directory writable with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}",
         folder.display()
@@ -144,7 +143,7 @@ pub(super) fn open_for_service(folder: &Path) -> String {
 }
 
 /// The unit's properties from `systemctl show`; empty without systemd.
-fn properties() -> BTreeMap<String, String> {
+fn unit_properties() -> BTreeMap<String, String> {
     let wanted = "LoadState,User,Group,SupplementaryGroups,AmbientCapabilities,Environment,EnvironmentFiles,StateDirectory,\
                   LogsDirectory,RuntimeDirectory,CacheDirectory,ReadWritePaths,ProtectSystem,ProtectHome";
     let output = system_tool("systemctl").args(["show", "--property", wanted, UNIT]).output();
@@ -169,7 +168,7 @@ fn parse_properties(text: &str) -> BTreeMap<String, String> {
 }
 
 /// The environment variables that every process of this account starts with.
-fn variables(account: &UnixAccount, path: &str) -> BTreeMap<String, String> {
+fn base_environment(account: &UnixAccount, path: &str) -> BTreeMap<String, String> {
     let home = account.home.to_string_lossy();
     [("USER", account.name.as_str()), ("LOGNAME", &account.name), ("HOME", &home), ("PATH", path)]
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -177,7 +176,7 @@ fn variables(account: &UnixAccount, path: &str) -> BTreeMap<String, String> {
 }
 
 /// Parses `NAME=value` words with shell quoting.
-fn assignments(text: &str) -> Vec<(String, String)> {
+fn parse_assignments(text: &str) -> Vec<(String, String)> {
     let words = split(text).unwrap_or_default();
     words
         .iter()
@@ -187,7 +186,7 @@ fn assignments(text: &str) -> Vec<(String, String)> {
 }
 
 /// Parses an environment file. Unlike in a shell, a value without quotes may contain spaces.
-fn file_assignments(text: &str) -> Vec<(String, String)> {
+fn parse_environment_file(text: &str) -> Vec<(String, String)> {
     // A backslash at the end of a line continues it.
     let text = text.replace("\\\n", "");
 
@@ -210,7 +209,7 @@ fn unquote(value: &str) -> String {
 }
 
 /// Parses a list like `cap_setuid cap_kill`, ignoring unknown names.
-fn capabilities(names: &str) -> CapabilitySet {
+fn parse_capabilities(names: &str) -> CapabilitySet {
     let known = |name: &str| CapabilitySet::from_name(name.to_uppercase().strip_prefix("CAP_")?);
     names.split_whitespace().filter_map(known).collect()
 }
@@ -229,7 +228,10 @@ mod tests {
         assert_eq!(unit["User"], "ann");
         let text = "# A=1\n; B=2\n\nCONFIG=/etc/my site/p.yaml \n C = \"x  y\"\nD='z'\nE=a\\\nb\nnothing\n";
         let pairs = [("CONFIG", "/etc/my site/p.yaml"), ("C", "x  y"), ("D", "z"), ("E", "ab")];
-        assert_eq!(file_assignments(text), pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        assert_eq!(
+            parse_environment_file(text),
+            pairs.map(|(name, value)| (name.to_owned(), value.to_owned()))
+        );
     }
 
     #[test]

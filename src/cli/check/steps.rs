@@ -23,7 +23,7 @@ use crate::daemon::settings;
 use crate::daemon::steps::known_step;
 
 /// Help for errors in the values of a step.
-const VALUES: &str = "see docs/providers/steps.md#references for the possible values";
+const VALUES_HELP: &str = "see docs/providers/steps.md#references for the possible values";
 
 /// The steps as far as they are known before any of them runs.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(crate) fn examine(config: &Config, faults: &mut Faults) -> BTreeMap<String, 
     plan(config, &Members::new(), faults).schemas
 }
 
-/// Only rules look servers up.
+/// Only rules read the inventory, so a helper has no `row`.
 pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
     let reads_row =
         |template: &StepTemplate| template.references().iter().any(|found| found.below("row").is_some());
@@ -81,14 +81,16 @@ pub(super) fn require_once_for_renewal(config: &Config, faults: &mut Faults) {
 /// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
 /// that are known.
 pub(crate) fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
-    let schemas = schemas(config, faults);
+    let schemas = probe_and_check_providers(config, faults);
     let mut roots = unknown_roots(*config.attempt.features);
     roots.extend(sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone()))));
 
     let mut configured = Vec::new();
     let mut known = Vec::new();
     for step in config.steps.all() {
-        if let Ok(readable) = known_step(config, &readable_part(step, faults), schemas.get(&step.provider)) {
+        if let Ok(readable) =
+            known_step(config, &without_invalid_templates(step, faults), schemas.get(&step.provider))
+        {
             configured.push(step);
             known.push(readable);
         }
@@ -102,14 +104,14 @@ pub(crate) fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults
 }
 
 /// Gets the schemas of all providers that steps use, and checks their configurations.
-fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>> {
+fn probe_and_check_providers(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>> {
     let used: BTreeSet<&str> = config.steps.all().map(|step| step.provider.as_str()).collect();
     let used: Vec<&ProviderSettings> =
         config.providers.values().filter(|provider| used.contains(provider.name.as_str())).collect();
 
     let mut schemas = BTreeMap::new();
     let settings = used.iter().map(|used| (used.with_environment(), used.is_probed_by_describe()));
-    let mut results = probed(settings.collect()).into_iter();
+    let mut results = probe_schemas(settings.collect()).into_iter();
     for provider in used {
         let key = format!("providers.{}.source", provider.name);
         let Some(result) = results.next() else {
@@ -125,10 +127,10 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
                     faults
                         .with_kind(FaultKind::Files, |faults| faults.warning(&key, warning.to_string(), ""));
                 }
-                provider_config(provider, &schema, faults);
+                check_provider_config(provider, &schema, faults);
                 schemas.insert(provider.name.clone(), schema);
             }
-            Err(_) if is_reported(provider, faults) => {}
+            Err(_) if has_program_error(provider, faults) => {}
             Err(error) => {
                 let help = if provider.is_probed_by_describe() {
                     "run `quartermaster provider check PROGRAM` to test the provider"
@@ -136,15 +138,16 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
                     "run the provider with the argument `schema` and check its output; if it does not \
                      support this, set `compat.schema_probe: describe`"
                 };
-                faults.with_kind(FaultKind::Files, |faults| faults.error(&key, explained(&error), help));
+                faults.with_kind(FaultKind::Files, |faults| {
+                    faults.error(&key, with_last_stderr_line(&error), help);
+                });
             }
         }
     }
     schemas
 }
 
-/// Whether an error about the provider's program has already been reported.
-fn is_reported(provider: &ProviderSettings, faults: &Faults) -> bool {
+fn has_program_error(provider: &ProviderSettings, faults: &Faults) -> bool {
     let entry = format!("providers.{}", provider.name);
     let source = format!("{entry}.source");
     faults.errors().filter_map(|fault| fault.key.as_deref()).any(|key| key == entry || key == source)
@@ -159,7 +162,7 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
 
     let by_describe =
         config.providers.get(HELPER_PROVIDER).is_some_and(ProviderSettings::is_probed_by_describe);
-    match probed(vec![(settings::helper_provider(config), by_describe)]).pop() {
+    match probe_schemas(vec![(settings::helper_provider(config), by_describe)]).pop() {
         Some(Ok((schema, warnings))) => {
             for warning in warnings {
                 faults.warning(KEY, format!("warning in the helper's schema: {warning}"), "");
@@ -179,14 +182,14 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
         Some(Err(error)) => {
             let help = "a provider must print its schema with the argument `schema`; if the helper is not a \
                         provider, run it with `quartermaster provider wrap -- HELPER`";
-            faults.error(KEY, explained(&error), help);
+            faults.error(KEY, with_last_stderr_line(&error), help);
         }
         None => faults.error(KEY, "could not get the helper's schema", ""),
     }
 }
 
 /// The error with the last line that the program printed on standard error.
-fn explained(error: &CallError) -> String {
+fn with_last_stderr_line(error: &CallError) -> String {
     match error.stderr.last() {
         Some(line) => format!("{}; last line on standard error: {line}", error.message()),
         None => error.message().to_owned(),
@@ -195,7 +198,7 @@ fn explained(error: &CallError) -> String {
 
 /// Gets the schemas of these providers concurrently, from the cache if possible. The flag selects a
 /// `describe` request instead of the subcommand `schema`. Empty if no async runtime could be started.
-fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarnings, CallError>> {
+fn probe_schemas(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarnings, CallError>> {
     if providers.is_empty() {
         return Vec::new();
     }
@@ -210,7 +213,7 @@ fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarn
 }
 
 /// Checks the settings in `providers.NAME.config` against the provider's schema.
-fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Faults) {
+fn check_provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Faults) {
     let complaints = schema.config.check(&provider.config.0).err().unwrap_or_default();
     for ValidationError { path, message } in complaints {
         let help = "`quartermaster provider schema PROGRAM` shows the settings of the provider";
@@ -231,7 +234,7 @@ fn plan_step<'c>(
 ) -> Option<PlannedStep<'c>> {
     for StepProblem { part, attribute, error } in problems {
         let part = attribute.map_or_else(|| part.to_owned(), |name| format!("{part}.{name}"));
-        complain(step, &part, vec![error], faults);
+        report_step_errors(step, &part, vec![error], faults);
     }
 
     let action = schema.and_then(|schema| schema.actions.get(&step.action));
@@ -252,10 +255,10 @@ fn plan_step<'c>(
 }
 
 /// Reports the templates that can't be read, and returns the step without them, so that its other mistakes show too.
-fn readable_part(step: &StepConfig, faults: &mut Faults) -> StepConfig {
+fn without_invalid_templates(step: &StepConfig, faults: &mut Faults) -> StepConfig {
     let mut is_readable = |part: &str, value: &Value| {
         let complaints = StepTemplate::read(value).err();
-        complaints.map(|complaints| complain(step, part, complaints, faults)).is_none()
+        complaints.map(|complaints| report_step_errors(step, part, complaints, faults)).is_none()
     };
 
     let mut readable = step.clone();
@@ -303,7 +306,12 @@ fn add_defaults(
 }
 
 /// Reports what is wrong with a part of a step, such as `attrs.name`.
-pub(crate) fn complain(step: &StepConfig, part: &str, complaints: Vec<ValidationError>, faults: &mut Faults) {
+pub(crate) fn report_step_errors(
+    step: &StepConfig,
+    part: &str,
+    complaints: Vec<ValidationError>,
+    faults: &mut Faults,
+) {
     for ValidationError { path, message } in complaints {
         let whole = format!("{}.{part}", step.path);
         let path = path.to_string();
@@ -312,9 +320,9 @@ pub(crate) fn complain(step: &StepConfig, part: &str, complaints: Vec<Validation
 
         // If a part of a value has no position of its own, report the position of the whole value.
         if path.is_empty() || faults.place(&key).is_some() {
-            faults.error(&key, message, VALUES);
+            faults.error(&key, message, VALUES_HELP);
         } else {
-            faults.error(&whole, format!("{path}: {message}"), VALUES);
+            faults.error(&whole, format!("{path}: {message}"), VALUES_HELP);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Checks a helper that runs in one of our wrappers. The wrapper starts and prints its schema without looking at
-//! the helper, so a mistake would otherwise only show with the first server.
+//! Checks a helper that runs in a wrapper, which turns it into a provider. The wrapper starts and prints its schema
+//! without looking at the helper, so a mistake would otherwise only show with the first server.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -10,17 +10,16 @@ use quartermaster_common::child::{find_program, lacks_interpreter_line, missing_
 use quartermaster_common::config::Faults;
 use quartermaster_providers::provider::HELPER_PROVIDER;
 
-use super::examine::{startable, writable_by_all};
+use super::examine::{examine_executable, warn_if_world_writable};
 use crate::config::HelperProtocol;
 use crate::config::settings::Config;
 use crate::daemon::settings;
 use crate::unix_account::{how_to_read, user_name};
 
 const KEY: &str = "helper";
-const MISSING: &str = "install the helper, or correct the path";
+const INSTALL_HINT: &str = "install the helper, or correct the path";
 
-/// `path` is the value of `PATH`.
-pub(super) fn examine(config: &Config, path: &OsString, faults: &mut Faults) {
+pub(super) fn examine(config: &Config, search_path: &OsString, faults: &mut Faults) {
     let words = settings::helper_words(config);
     let (Some(wrapper), [helper, ..]) = (words.wrapper(), words.unwrapped()) else {
         if words.has_preloader() {
@@ -46,30 +45,30 @@ pub(super) fn examine(config: &Config, path: &OsString, faults: &mut Faults) {
     if wrapper.has_launcher() && !helper.is_file() {
         let what =
             format!("`{}` cannot be found, unless `{}` provides it", helper.display(), config.helper.program);
-        faults.warning(KEY, what, MISSING);
+        faults.warning(KEY, what, INSTALL_HINT);
     } else if wrapper.language.is_some() {
-        script(helper, &wrapper, path, faults);
+        examine_script(helper, &wrapper, search_path, faults);
     } else {
-        let program = find_program(helper, path).unwrap_or_else(|| helper.into());
-        startable(KEY, &program, path, MISSING, faults);
+        let program = find_program(helper, search_path).unwrap_or_else(|| helper.into());
+        examine_executable(KEY, &program, search_path, INSTALL_HINT, faults);
     }
 }
 
 /// The wrapper reads the script, which need not be executable.
-fn script(helper: &Path, wrapper: &HelperWrapper<'_>, path: &OsString, faults: &mut Faults) {
+fn examine_script(helper: &Path, wrapper: &HelperWrapper<'_>, search_path: &OsString, faults: &mut Faults) {
     let shown = helper.display();
     match File::open(helper).and_then(|file| file.metadata()) {
-        Ok(metadata) if metadata.is_file() => writable_by_all(KEY, helper, &metadata, faults),
-        Ok(_) => return faults.error(KEY, format!("`{shown}` is not a file"), MISSING),
+        Ok(metadata) if metadata.is_file() => warn_if_world_writable(KEY, helper, &metadata, faults),
+        Ok(_) => return faults.error(KEY, format!("`{shown}` is not a file"), INSTALL_HINT),
         Err(error) => {
             let what = format!("the user `{}` cannot read `{shown}`: {error}", user_name());
-            return faults.error(KEY, what, &how_to_read(helper).unwrap_or_else(|| MISSING.to_owned()));
+            return faults.error(KEY, what, &how_to_read(helper).unwrap_or_else(|| INSTALL_HINT.to_owned()));
         }
     }
 
     let no_line = lacks_interpreter_line(helper).then(|| "it has no `#!` line".to_owned());
     if !wrapper.names_interpreter()
-        && let Some(why) = no_line.or_else(|| missing_interpreter(helper, path))
+        && let Some(why) = no_line.or_else(|| missing_interpreter(helper, search_path))
     {
         let what = format!("`{shown}` may run with whichever interpreter is in the PATH, because {why}");
         faults.warning(

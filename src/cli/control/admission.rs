@@ -18,21 +18,21 @@ use crate::api::{ChangeReport, HostsReport, InvitationsReport, NewInvitation, Re
 /// How many commands `hosts` prints below its list.
 const MAX_COMMANDS: usize = 5;
 
-fn labels(labels: &Labels) -> String {
+fn format_labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-fn invited(replies: &InstanceReplies) -> Option<NewInvitation> {
+fn new_invitation(replies: &InstanceReplies) -> Option<NewInvitation> {
     readable::<ChangeReport>(replies).find_map(|report| report.invited)
 }
 
 /// The output of `invite`: only the file that invited machines must present, so that it can be redirected.
-pub(super) fn file(replies: &InstanceReplies) -> String {
-    invited(replies).and_then(|invited| invited.file).map_or_default(|file| file + "\n")
+pub(super) fn invitation_text(replies: &InstanceReplies) -> String {
+    new_invitation(replies).and_then(|invited| invited.file).map_or_default(|file| file + "\n")
 }
 
 /// The table of valid invitations, with the latest expiry first.
-pub(super) fn invitations(replies: &InstanceReplies) -> String {
+pub(super) fn invitations_table(replies: &InstanceReplies) -> String {
     let mut all: Vec<_> =
         readable::<InvitationsReport>(replies).flat_map(|report| report.invitations).collect();
 
@@ -46,13 +46,20 @@ pub(super) fn invitations(replies: &InstanceReplies) -> String {
     for listed in all {
         let InvitationView { id, name, uses, used, expires, labels: given, by } = listed.invitation;
         let kind = if listed.ephemeral { ", ephemeral" } else { "" };
-        table.add_row([id, name, format!("{used} of {uses}{kind}"), rfc3339(expires), labels(&given), by]);
+        table.add_row([
+            id,
+            name,
+            format!("{used} of {uses}{kind}"),
+            rfc3339(expires),
+            format_labels(&given),
+            by,
+        ]);
     }
     list(table)
 }
 
 /// The table of removed machines, with the latest first.
-pub(super) fn removed(replies: &InstanceReplies) -> String {
+pub(super) fn removed_table(replies: &InstanceReplies) -> String {
     let mut all: Vec<_> = readable::<RemovedReport>(replies).flat_map(|report| report.machines).collect();
     all.sort_by_cached_key(|machine| (Reverse(machine.at), machine.name.clone(), machine.key.clone()));
     all.dedup();
@@ -81,7 +88,7 @@ pub(super) fn remarks(operation: &str, replies: &InstanceReplies) -> Vec<String>
 /// A summary of the new invitation, and the warnings of the instances.
 fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
     let mut lines = Vec::new();
-    if let Some(NewInvitation { invitation, .. }) = invited(replies) {
+    if let Some(NewInvitation { invitation, .. }) = new_invitation(replies) {
         let InvitationView { id, name, uses, expires, .. } = invitation;
         let machines = counted(uses, "machine", "machines");
         lines.push(format!(
@@ -96,7 +103,6 @@ fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
     lines
 }
 
-/// Says so if the list of invitations is empty or truncated.
 fn invitations_remarks(replies: &InstanceReplies) -> Vec<String> {
     let sizes = readable::<InvitationsReport>(replies).map(|report| (report.total, report.invitations.len()));
     match sizes.max() {
@@ -106,7 +112,6 @@ fn invitations_remarks(replies: &InstanceReplies) -> Vec<String> {
     }
 }
 
-/// Says so if the list of removed machines is empty or truncated.
 fn removed_remarks(replies: &InstanceReplies) -> Vec<String> {
     let sizes = readable::<RemovedReport>(replies).map(|report| (report.total, report.machines.len()));
     match sizes.max() {
@@ -132,8 +137,8 @@ fn accept_commands(replies: &InstanceReplies) -> Vec<String> {
     commands.map(|command| format!("if this machine is yours: {command}")).collect()
 }
 
-/// The lines of `host` about its machine.
-pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
+/// Appends the lines about the server's host key and labels to the output of `host`.
+pub(super) fn write_machine(out: &mut String, host: &HostView, is_removed: bool) {
     let Some(machine) = &host.machine else { return };
 
     let _ = match &machine.key {
@@ -141,7 +146,7 @@ pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
         None => writeln!(out, "  the name is not bound to a host key"),
     };
     if !machine.labels.is_empty() {
-        let _ = writeln!(out, "  labels: {}", labels(&machine.labels));
+        let _ = writeln!(out, "  labels: {}", format_labels(&machine.labels));
     }
 
     if is_removed {

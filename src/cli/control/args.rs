@@ -100,7 +100,7 @@ pub struct WatchArgs {
     pub access: AccessArgs,
 }
 
-/// The options that a command follows itself, instead of sending them to the instances.
+/// The options that the command handles itself, instead of sending them to the instances.
 #[derive(Debug, Clone)]
 pub enum LocalOptions {
     None,
@@ -120,7 +120,7 @@ pub struct OperationCommand {
 
 impl Subcommand for OperationCommand {
     fn augment_subcommands(command: Command) -> Command {
-        command.subcommands(OPERATIONS.iter().filter(|operation| operation.is_command).map(definition))
+        command.subcommands(OPERATIONS.iter().filter(|operation| operation.is_command).map(subcommand_for))
     }
 
     fn augment_subcommands_for_update(command: Command) -> Command {
@@ -184,7 +184,7 @@ fn fields_with_options(operation: &'static Operation) -> impl Iterator<Item = &'
     fields.filter(|field| operation.name != "diff" || field.name == "names")
 }
 
-fn definition(operation: &'static Operation) -> Command {
+fn subcommand_for(operation: &'static Operation) -> Command {
     let mut command = Command::new(operation.name).args(fields_with_options(operation).map(argument));
     command = match operation.name {
         "diff" => DiffArgs::augment_args(command),
@@ -280,7 +280,7 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_COMPLETIONS: usize = 200;
 
 fn complete_servers(current: &OsStr) -> Vec<CompletionCandidate> {
-    let bodies = query_instances("hosts", with_text(current.to_str().unwrap_or_default()));
+    let bodies = query_instances("hosts", hosts_containing(current.to_str().unwrap_or_default()));
     let hosts = bodies.iter().filter_map(|body| body.get("hosts")?.as_array()).flatten();
     let named = hosts.filter_map(|host| Some((host.get("identity")?.as_str()?, host.get("state")?.as_str())));
     candidates(current, named)
@@ -297,17 +297,17 @@ fn complete_instances(current: &OsStr) -> Vec<CompletionCandidate> {
 /// Returns the known server whose name is most similar to an unknown name.
 pub(super) async fn similar_host(name: &str, instances: &Instances<'_>) -> Option<String> {
     let prefix = name.split('.').next().unwrap_or(name);
-    let replies = instances.ask("hosts", with_text(prefix)).await.ok()?;
+    let replies = instances.ask("hosts", hosts_containing(prefix)).await.ok()?;
     let pages: Vec<_> = replies.bodies().filter_map(|body| body.get("hosts")?.as_array()).collect();
     let names = pages.into_iter().flatten().filter_map(|host| host.get("identity")?.as_str());
 
-    // All of them contain the first part of the name, so the shortest is a good guess if none is near.
+    // Every listed name contains the first label of `name`, so the shortest is a good guess if none is similar.
     let similar = near(name, names.clone()).or_else(|| names.min_by_key(|name| name.len()))?;
     Some(plain_text(similar, false))
 }
 
 /// A request for hosts whose name contains this text.
-fn with_text(text: &str) -> RequestFields {
+fn hosts_containing(text: &str) -> RequestFields {
     [("text".to_owned(), text.into()), ("most".to_owned(), MAX_COMPLETIONS.into())].into_iter().collect()
 }
 
@@ -328,7 +328,7 @@ fn candidates<'a>(
 }
 
 /// The connection options on the unfinished command line, which the shell passes after `--`.
-fn typed_access() -> Option<AccessArgs> {
+fn access_args_typed_so_far() -> Option<AccessArgs> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
     let command = OperationCommand::augment_subcommands(Command::new("quartermaster"))
         .subcommand(WatchArgs::augment_args(Command::new("watch")));
@@ -341,7 +341,7 @@ fn typed_access() -> Option<AccessArgs> {
 /// Queries all instances, using the connection options that are already on the command line. Returns nothing
 /// if the broker can't be reached in time.
 fn query_instances(operation: &'static str, fields: RequestFields) -> Vec<Value> {
-    let Some(mut access) = typed_access() else { return Vec::new() };
+    let Some(mut access) = access_args_typed_so_far() else { return Vec::new() };
     access.timeout = COMPLETION_TIMEOUT;
     access.instance = None;
     let Ok((route, prefix)) = route(&access, &environment::system_context(), |_| {}) else {

@@ -29,10 +29,10 @@ use crate::daemon::network::NetworkAccess;
 use crate::daemon::operators::{OperatorFileError, OperatorKey, REPLIES};
 use crate::daemon::{BrokerUnreachable, ControlClient, Route};
 
-/// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
-/// long timeout extends it, for instances that are too slow to become known in this time.
-const QUIET: Duration = Duration::from_millis(300);
-/// The quiet time is at least the timeout divided by this.
+/// A request is complete when every known instance has replied, and no reply has arrived for this long. A long timeout
+/// extends the period, for instances that are too slow to answer the ping within it.
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
+/// The quiet period is at least the timeout divided by this.
 const QUIET_DIVISOR: u32 = 20;
 /// How many servers of each instance `hosts` lists without `--limit`.
 const DEFAULT_HOSTS: u64 = 100;
@@ -43,7 +43,7 @@ const MAX_REPLIES: usize = 1000;
 pub(crate) enum AskFault {
     /// No instance is listening, or none replied in time.
     #[error("no instance responded: {0}")]
-    Nobody(&'static str),
+    NoReply(&'static str),
     #[error("could not send the request to the broker: {0}")]
     Broker(String),
 }
@@ -56,7 +56,7 @@ impl From<async_nats::Error> for AskFault {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectFault {
-    /// What `route` would print about the options or the configuration.
+    /// The options or the configuration name no usable broker. The text is the complete error message.
     #[error("{}", .0.trim())]
     NoRoute(String),
     #[error(transparent)]
@@ -88,7 +88,7 @@ enum NoResponse {
 /// A connection to running instances.
 pub(crate) struct Instances<'a> {
     pub access: &'a AccessArgs,
-    /// The configuration whose credentials are used, if it is that of an instance.
+    /// The configuration whose credentials are used. `None` with `--server` or an operator's own configuration.
     pub config: Option<Arc<Config>>,
     /// The prefix of the subjects of requests.
     prefix: String,
@@ -255,11 +255,11 @@ impl<'a> Instances<'a> {
         client.flush().await?;
 
         let deadline = Instant::now() + timeout;
-        let quiet = QUIET.max(self.access.timeout / QUIET_DIVISOR);
+        let quiet = QUIET_PERIOD.max(self.access.timeout / QUIET_DIVISOR);
         let mut last_heard = Instant::now();
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
-        let mut why_nobody = "the request timed out";
+        let mut no_reply_reason = "the request timed out";
 
         loop {
             let all_known_replied = present.iter().all(|name| has_replied(&replies, name));
@@ -272,10 +272,12 @@ impl<'a> Instances<'a> {
                 () = tokio::time::sleep_until(until) => break,
                 Some(message) = messages.next() => {
                     if message.status == Some(StatusCode::NO_RESPONDERS) {
-                        return Err(AskFault::Nobody("no instance is running with this subject prefix or instance name"));
+                        return Err(AskFault::NoReply(
+                            "no instance is running with this subject prefix or instance name",
+                        ));
                     }
                     let Some(reply) = self.open(&message) else {
-                        why_nobody = "your control.key was not accepted, because your access was removed or \
+                        no_reply_reason = "your control.key was not accepted, because your access was removed or \
                             operators.json on the instances is outdated";
                         continue;
                     };
@@ -304,7 +306,7 @@ impl<'a> Instances<'a> {
         replies.sort_by(|a, b| a.instance.cmp(&b.instance));
         let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
         if replies.is_empty() && silent.is_empty() {
-            return Err(AskFault::Nobody(why_nobody));
+            return Err(AskFault::NoReply(no_reply_reason));
         }
         Ok(InstanceReplies { replies, silent, asked_all: instance.is_none() })
     }

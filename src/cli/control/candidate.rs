@@ -27,15 +27,15 @@ use crate::daemon::settings;
 use crate::daemon::steps::known_steps;
 use crate::environment::SystemContext;
 
-/// Bytes that Linux reads of a program's first line.
-const FIRST_LINE: u64 = 256;
+/// How many bytes of a `#!` line Linux reads.
+const MAX_SHEBANG_BYTES: u64 = 256;
 
 const PROVIDER_NEEDS_CONFIG: &str = "the new helper failed for every server. Like the current helper, it was \
     run once per server, and not as a provider. If the new helper is a provider, copy provisioner.yaml, set \
     `helper` to its command without a wrapper, set `helper_protocol: provider`, and repeat this command with \
     `--config COPY`";
 
-/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their verb.
+/// Why the candidate of `diff` can't be loaded. `needs` starts the message, such as "--helper needs".
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CandidateError {
     #[error("{needs} the provisioner's configuration file: pass it with --config")]
@@ -78,7 +78,7 @@ impl Candidate {
         table: Option<&Path>,
         system: &SystemContext<'_>,
     ) -> Result<Self, CandidateError> {
-        let config = valid(config, "--rules and --table need", system)?;
+        let config = require_valid_config(config, "--rules and --table need", system)?;
         let path = path.or(config.rules.as_deref()).ok_or(CandidateError::NoRules)?;
         let table = table.map(|table| system.cwd.join(table));
 
@@ -104,7 +104,7 @@ impl Candidate {
         command: &str,
         system: &SystemContext<'_>,
     ) -> Result<Self, CandidateError> {
-        let config = valid(config, "--helper needs", system)?;
+        let config = require_valid_config(config, "--helper needs", system)?;
         if !config.helper_dry_run {
             return Err(CandidateError::NoDryRuns);
         }
@@ -112,7 +112,7 @@ impl Candidate {
         let words = shell::split(command)?;
         let given = HelperWords(words);
         let names_wrapper = given.wrapper().is_some();
-        let (whole, protocol) = as_on_site(given, &config);
+        let (whole, protocol) = command_and_protocol(given, &config);
         let is_assumed_exec =
             !names_wrapper && (protocol == HelperProtocol::Exec || whole.wrapper().is_some());
 
@@ -136,9 +136,9 @@ impl Candidate {
         Ok(Self { config, rules: None, helper, provider, is_assumed_exec })
     }
 
-    /// How to try a provider, if these results are what one would give when it is run as an ordinary helper.
+    /// Advice on how to preview a provider, if these results suggest that one was run as an ordinary helper.
     ///
-    /// The helper itself can't be asked what it is: an ordinary one would take that for a real run.
+    /// The helper can't be asked whether it is a provider: an ordinary one would take the question for a real run.
     pub(crate) fn provider_hint<'a>(
         &self,
         results: impl Iterator<Item = &'a PreflightResult>,
@@ -169,9 +169,9 @@ impl Candidate {
     }
 }
 
-/// The whole command for another helper, and how it is spoken to. A helper that expects one server's input must
-/// never be started as a provider: nothing would tell it that the run is dry.
-fn as_on_site(new: HelperWords, config: &Config) -> (HelperWords, HelperProtocol) {
+/// The complete command for a new helper, and its protocol. A helper that expects one server's input must never be
+/// started as a provider, because nothing would tell it that this is a dry run.
+fn command_and_protocol(new: HelperWords, config: &Config) -> (HelperWords, HelperProtocol) {
     if new.wrapper().is_some() {
         return (new, HelperProtocol::Provider);
     }
@@ -182,7 +182,7 @@ fn as_on_site(new: HelperWords, config: &Config) -> (HelperWords, HelperProtocol
         return (new, config.helper_protocol);
     };
 
-    if can_run(&wrapper, Path::new(program)) {
+    if wrapper_can_run(&wrapper, Path::new(program)) {
         (HelperWords([wrapper.words, new.0.as_slice()].concat()), HelperProtocol::Provider)
     } else {
         (new, HelperProtocol::Exec)
@@ -190,13 +190,14 @@ fn as_on_site(new: HelperWords, config: &Config) -> (HelperWords, HelperProtocol
 }
 
 /// False for a program in another language than the wrapper's, such as an interpreter.
-fn can_run(wrapper: &HelperWrapper<'_>, program: &Path) -> bool {
+fn wrapper_can_run(wrapper: &HelperWrapper<'_>, program: &Path) -> bool {
     let Some(language) = wrapper.language else { return true };
 
     let mut start = Vec::new();
-    let read = std::fs::File::open(program).and_then(|file| file.take(FIRST_LINE).read_to_end(&mut start));
+    let read =
+        std::fs::File::open(program).and_then(|file| file.take(MAX_SHEBANG_BYTES).read_to_end(&mut start));
     if read.is_err() {
-        // The wrapper says what is wrong with a file.
+        // If the file is not a program in the PATH either, the wrapper reports why it can't be read.
         return find_program(program, &std::env::var_os("PATH").unwrap_or_default()).is_none();
     }
 
@@ -210,15 +211,15 @@ fn can_run(wrapper: &HelperWrapper<'_>, program: &Path) -> bool {
 fn start_provider(config: &Config, program: &str, arguments: &[String]) -> ProviderHandle {
     let mut settings = settings::helper_provider(config);
     settings::set_helper_command(&mut settings, program, arguments);
-    // The checksum is that of the program in use.
+    // The configured digest belongs to the active helper, not to the candidate.
     settings.sha256 = None;
     "diff".clone_into(&mut settings.run);
 
     ProviderHandle::start_alone(settings.into_parts(Arc::new(drop), Orphans::unadopted()))
 }
 
-/// Connecting has only checked the part of the configuration that it needs. `needs` begins the error.
-fn valid(
+/// Checks the whole configuration, because connecting has only checked the part that it needs.
+fn require_valid_config(
     config: Option<Arc<Config>>,
     needs: &'static str,
     system: &SystemContext<'_>,

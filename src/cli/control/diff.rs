@@ -31,8 +31,7 @@ use crate::daemon::preflight::candidate_checker;
 use crate::environment::SystemContext;
 use crate::site::install::not_installed;
 
-/// Number of servers that the text names in each group.
-const NAMED: usize = 3;
+const MAX_NAMES_PER_GROUP: usize = 3;
 /// The width of the column with the result and the number of servers.
 const INDENT: usize = 17;
 /// How many servers are checked at once with a candidate.
@@ -56,14 +55,13 @@ pub struct DiffArgs {
 
 #[derive(Default)]
 struct FleetDiff {
-    /// The preflight check of each server, by its name.
-    found: BTreeMap<String, PreflightResult>,
+    results: BTreeMap<String, PreflightResult>,
     /// The instances that are asked.
     instances: Vec<String>,
-    /// The requested names that match no server of any of them.
+    /// The requested names that no instance knows.
     missing: Vec<String>,
     warnings: Vec<String>,
-    /// Why the files of any instance say something else than it does.
+    /// Why an instance has not loaded its current configuration files.
     unapplied: Vec<String>,
     /// When the comparison began, if all instances can use its results.
     since_ms: Option<i64>,
@@ -95,7 +93,7 @@ pub(super) async fn run(
     system: &SystemContext<'_>,
     out: &mut Out,
 ) -> Result<Exit, DiffError> {
-    let candidate = candidate(args, instances, system)?;
+    let candidate = load_candidate(args, instances, system)?;
     let has_candidate = candidate.is_some();
     let compared = FleetDiff::compare(candidate.as_ref(), fields, instances).await;
     if let Some(candidate) = candidate {
@@ -103,24 +101,25 @@ pub(super) async fn run(
     }
     let mut diff = compared?;
 
-    let groups = PreflightGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
-    diff.warnings.extend(policy_warnings(diff.found.iter().map(|(name, found)| (&**name, found))));
-    let has_problems = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
-    let is_all_unknown =
-        !diff.found.is_empty() && diff.found.values().all(|found| found.result == PreflightOutcome::Unknown);
+    let groups =
+        PreflightGroup::collect(diff.results.iter().map(|(name, result)| (&**name, result)), usize::MAX);
+    diff.warnings.extend(policy_warnings(diff.results.iter().map(|(name, result)| (&**name, result))));
+    let has_problems = diff.results.values().any(|result| result.would_fail() || result.is_outdated());
+    let is_all_unknown = !diff.results.is_empty()
+        && diff.results.values().all(|preflight| preflight.result == PreflightOutcome::Unknown);
     if is_all_unknown {
         diff.warnings.push("no server could be compared".to_owned());
     }
 
     // A candidate is compared on purpose before it is put in place.
     let unapplied = if has_candidate { Vec::new() } else { diff.take_unapplied(instances, system) };
-    let is_unapplied = !unapplied.is_empty();
+    let has_unapplied_files = !unapplied.is_empty();
     for why in unapplied {
         diff.warnings.retain(|warning| *warning != why);
         diff.warnings.push(why);
     }
 
-    let fails_check = args.exit_code && (has_problems || is_all_unknown || is_unapplied);
+    let fails_check = args.exit_code && (has_problems || is_all_unknown || has_unapplied_files);
     let is_ok = diff.missing.is_empty();
 
     if instances.access.json {
@@ -134,15 +133,15 @@ pub(super) async fn run(
         });
         out.escaped(&format!("{output}\n"));
     } else {
-        out.text(&fold_for_stdout(&text(&groups, is_unapplied)));
+        out.text(&fold_for_stdout(&text(&groups, has_unapplied_files)));
         diff.print_remarks();
     }
 
     Ok(if is_ok && !fails_check { Exit::Success } else { Exit::Failure })
 }
 
-/// Compares all servers for `reprovision --outdated`, and tells that request to use the results. Whatever keeps the
-/// instances from comparing is left to them to report.
+/// Compares all servers for `reprovision --outdated`, and makes that request use the results. If the instances can't
+/// compare, they report that in their reply to the request.
 pub(super) async fn prepare_reprovision(
     fields: &mut RequestFields,
     instances: &Instances<'_>,
@@ -161,8 +160,8 @@ pub(super) async fn prepare_reprovision(
     Ok(())
 }
 
-/// What is to be said if this command runs in a site directory whose files are newer than the installed ones.
-pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<HealthProblem> {
+/// The problem to report if this command runs in a site directory whose files are newer than the installed ones.
+pub(super) fn uninstalled_change(access: &AccessArgs, system: &SystemContext<'_>) -> Option<HealthProblem> {
     if access.config.is_some() || access.server.is_some() {
         return None;
     }
@@ -177,7 +176,7 @@ pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Op
 }
 
 /// Loads what `--rules`, `--table` or `--helper` name. `None` without these options.
-fn candidate(
+fn load_candidate(
     args: &DiffArgs,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
@@ -204,14 +203,13 @@ impl FleetDiff {
             }
         }
 
-        let hint = candidate.and_then(|candidate| candidate.provider_hint(diff.found.values()));
+        let hint = candidate.and_then(|candidate| candidate.provider_hint(diff.results.values()));
         diff.warnings.extend(hint.map(str::to_owned));
         Ok(diff)
     }
 
-    /// Finds out whom to ask. If the instances share what they know about servers, one is enough, preferably the one
-    /// that would provision them again (`is_responsible`). If each knows only its own servers (`is_partial`), all
-    /// must answer.
+    /// Chooses the instances to ask. If they share their records of servers, one is enough, preferably the one that
+    /// would reprovision them. If each knows only its own servers, all must answer.
     async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, DiffError> {
         let mut fields = fields.clone();
         // An empty page is enough to learn that.
@@ -244,10 +242,10 @@ impl FleetDiff {
         })
     }
 
-    /// Why the servers may differ from what the files say, although they have what the instances give.
+    /// Describes the changes to configuration files that are not installed or not loaded yet.
     fn take_unapplied(&mut self, instances: &Instances<'_>, system: &SystemContext<'_>) -> Vec<String> {
         let mut unapplied = std::mem::take(&mut self.unapplied);
-        let local = uninstalled(instances.access, system);
+        let local = uninstalled_change(instances.access, system);
         unapplied.extend(local.map(|problem| format!("{}: run `{}`", problem.text, problem.fix)));
         unapplied
     }
@@ -263,7 +261,7 @@ impl FleetDiff {
         loop {
             let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
             for group in page.groups {
-                self.found.extend(group.names.into_iter().map(|name| (name, group.preflight.clone())));
+                self.results.extend(group.names.into_iter().map(|name| (name, group.preflight.clone())));
             }
             for warning in page.warnings {
                 if !self.warnings.contains(&warning) {
@@ -313,7 +311,7 @@ impl FleetDiff {
         for batch in cases.chunks(BATCH_SIZE) {
             let names = batch.iter().map(|case| case.host.to_string());
             let preflight_results = preflight_checker.run_preflight(batch).await;
-            self.found.extend(names.zip(preflight_results));
+            self.results.extend(names.zip(preflight_results));
         }
         Ok(())
     }
@@ -327,27 +325,29 @@ impl FleetDiff {
                 "error: no provisioned server matches `{name}`; `quartermaster hosts` shows names and states\n"
             ));
         }
-        if self.found.is_empty() && self.missing.is_empty() {
+        if self.results.is_empty() && self.missing.is_empty() {
             say("no server has been provisioned yet\n");
         }
     }
 }
 
-/// A paragraph for each group: what was found, who it is, and what to do. `is_unapplied`: changed files are not in use.
-pub(super) fn text(groups: &[PreflightGroup], is_unapplied: bool) -> String {
+/// A paragraph for each group: the result, some of its servers, and the fix.
+pub(super) fn text(groups: &[PreflightGroup], has_unapplied_files: bool) -> String {
     let mut out = String::new();
     for group in groups {
         let mut lines = group.preflight.lines();
         if lines.is_empty() {
-            let same = if is_unapplied {
+            let same = if has_unapplied_files {
                 "no change, but the latest configuration files are not loaded yet"
             } else {
                 "up to date"
             };
             lines.push(same.to_owned());
         } else {
-            let more = if group.hosts > NAMED { ", …" } else { "" };
-            lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);
+            let more = if group.hosts > MAX_NAMES_PER_GROUP { ", …" } else { "" };
+            lines.push(
+                group.names.iter().take(MAX_NAMES_PER_GROUP).cloned().collect::<Vec<_>>().join(", ") + more,
+            );
         }
         if group.preflight.would_fail() {
             lines.push(format!("{}: {}", show::fix_label(), group.fix));

@@ -21,15 +21,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct FoundInvitations {
     invitations: Vec<InvitationView>,
-    /// Why there may be others.
-    gap: Option<String>,
+    /// Why the list may be incomplete.
+    incomplete_because: Option<String>,
 }
 
 /// A paragraph about the valid invitations of these admins. `config` has the credentials with which to ask.
 pub(crate) fn describe_invitations(admins: &[String], config: PathBuf) -> String {
     let access = AccessArgs { config: Some(config), timeout: TIMEOUT, ..AccessArgs::default() };
-    let found = ask(&access)
-        .unwrap_or_else(|why| FoundInvitations { invitations: Vec::new(), gap: Some(why.to_string()) });
+    let found = ask(&access).unwrap_or_else(|why| FoundInvitations {
+        invitations: Vec::new(),
+        incomplete_because: Some(why.to_string()),
+    });
     describe(admins, &found)
 }
 
@@ -48,13 +50,14 @@ impl FoundInvitations {
         let mut found = Self::default();
         for InvitationsReport { instance, invitations, total } in reports {
             if invitations.len() < total {
-                found.gap = Some(format!("{instance} lists only {} of {total}", invitations.len()));
+                found.incomplete_because =
+                    Some(format!("{instance} lists only {} of {total}", invitations.len()));
             }
             found.invitations.extend(invitations.into_iter().map(|listed| listed.invitation));
         }
 
         if !has_all_reports {
-            found.gap = Some("an instance did not return its invitations".to_owned());
+            found.incomplete_because = Some("an instance did not return its invitations".to_owned());
         }
         found
     }
@@ -68,9 +71,9 @@ fn is_made_by(invitation: &InvitationView, admins: &[String]) -> bool {
 
 fn describe(admins: &[String], found: &FoundInvitations) -> String {
     let who = admins.join(", ");
-    let theirs = found.invitations.iter().filter(|invitation| is_made_by(invitation, admins));
+    let made_by_admins = found.invitations.iter().filter(|invitation| is_made_by(invitation, admins));
     // Instances that share their records list the same invitations.
-    let by_id: BTreeMap<_, _> = theirs.map(|invitation| (&invitation.id, invitation)).collect();
+    let by_id: BTreeMap<_, _> = made_by_admins.map(|invitation| (&invitation.id, invitation)).collect();
 
     let mut lines = Vec::new();
     if !by_id.is_empty() {
@@ -83,7 +86,7 @@ fn describe(admins: &[String], found: &FoundInvitations) -> String {
         lines.push(format!("    quartermaster uninvite {id} --reason \"its admin has left\""));
     }
 
-    match &found.gap {
+    match &found.incomplete_because {
         Some(why) => lines.push(format!(
             "Could not check all invitations created by {who}: {why}. Any such invitations stay valid. List \
              them with \

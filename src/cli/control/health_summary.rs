@@ -15,16 +15,15 @@ use super::show::{json_members, readable};
 use crate::api::client::InstanceReplies;
 use crate::api::{HealthSummary, InstanceReports, ProblemKind, ProblemLevel, StatusReply, joined_overview};
 
-/// The instances of one site, with their health summary.
-pub(super) struct JudgedSite {
+pub(super) struct SiteHealth {
     pub name: String,
     pub replies: Vec<StatusReply>,
     pub overview: FleetOverview,
     pub health_summary: HealthSummary,
 }
 
-/// Groups the replies by site and judges each site. The one with the worst health comes first.
-pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
+/// Groups the replies by site. The site with the worst health comes first.
+pub(super) fn sites(replies: &InstanceReplies) -> Vec<SiteHealth> {
     let mut by_site = BTreeMap::<_, Vec<_>>::new();
     for reply in readable::<StatusReply>(replies) {
         by_site.entry(reply.status.site.clone()).or_default().push(reply);
@@ -51,7 +50,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
             silent: busy.chain(unanswered.iter().copied()).cloned().collect(),
             asked_all,
         });
-        sites.push(JudgedSite { name, replies, overview, health_summary });
+        sites.push(SiteHealth { name, replies, overview, health_summary });
     }
 
     sites.sort_by_key(|site| site.health_summary.mark());
@@ -78,7 +77,7 @@ pub(super) fn json(replies: &InstanceReplies) -> String {
 }
 
 pub(super) fn exit(replies: &InstanceReplies, fail_on: &[FailOn]) -> Exit {
-    let fails = |site: &JudgedSite| fail_on.iter().any(|state| state.is_met(&site.health_summary));
+    let fails = |site: &SiteHealth| fail_on.iter().any(|state| state.is_met(&site.health_summary));
     if sites(replies).iter().any(fails) { Exit::Failure } else { replies.exit() }
 }
 
@@ -123,24 +122,29 @@ impl FailOn {
     fn is_met(self, health_summary: &HealthSummary) -> bool {
         use ProblemKind as Kind;
 
-        let names =
+        let has_problem_of =
             |kinds: &[Kind]| health_summary.problems.iter().any(|problem| kinds.contains(&problem.kind));
-        let lacks_attestation =
+        let has_unproven_problem =
             health_summary.problems.iter().any(|problem| problem.level == ProblemLevel::Unproven);
 
         match self {
-            Self::Failing => names(&[Kind::Failing]),
-            Self::Renewal => names(&[Kind::WouldFail, Kind::LockedOut, Kind::Stranded, Kind::Renewal]),
-            Self::Deferred => names(&[Kind::Deferred]),
-            Self::Outdated => names(&[Kind::Outdated]),
-            Self::Unbound => names(&[Kind::Unbound]),
-            Self::Absent => names(&[Kind::Absent]),
-            Self::Missing => names(&[Kind::Missing, Kind::NoLeader]),
-            Self::Broker => {
-                names(&[Kind::NotConnected, Kind::Subscription, Kind::BrokerSilent, Kind::BrokerCertificate])
+            Self::Failing => has_problem_of(&[Kind::Failing]),
+            Self::Renewal => {
+                has_problem_of(&[Kind::WouldFail, Kind::LockedOut, Kind::Stranded, Kind::Renewal])
             }
-            Self::Paused => names(&[Kind::Paused]),
-            Self::Unknown => lacks_attestation || names(&[Kind::Unknown]),
+            Self::Deferred => has_problem_of(&[Kind::Deferred]),
+            Self::Outdated => has_problem_of(&[Kind::Outdated]),
+            Self::Unbound => has_problem_of(&[Kind::Unbound]),
+            Self::Absent => has_problem_of(&[Kind::Absent]),
+            Self::Missing => has_problem_of(&[Kind::Missing, Kind::NoLeader]),
+            Self::Broker => has_problem_of(&[
+                Kind::NotConnected,
+                Kind::Subscription,
+                Kind::BrokerSilent,
+                Kind::BrokerCertificate,
+            ]),
+            Self::Paused => has_problem_of(&[Kind::Paused]),
+            Self::Unknown => has_unproven_problem || has_problem_of(&[Kind::Unknown]),
             Self::Bad => health_summary.is_bad,
             Self::Any => !health_summary.is_good,
         }

@@ -45,7 +45,7 @@ fn expiry(credential: &CredentialView) -> String {
 }
 
 /// `in 19 d 4 h`, `due`, or `blocked` if something is in the way. Empty if renewal is off.
-fn renewal(credential: &CredentialView, now: i64) -> String {
+fn renewal_due(credential: &CredentialView, now: i64) -> String {
     let Some(renews) = credential.renews else { return String::new() };
     let left = renews.saturating_sub(now);
 
@@ -75,8 +75,8 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
         "network",
     ]);
 
-    // Instances that share their records all list a server. The one that has worked on it knows most, and has
-    // the lowest `rank`, so its row is kept.
+    // Instances that share their records all list a server. The row of the one that has worked on it is kept, because
+    // it has the most details.
     let mut rows: Vec<_> = pages
         .iter()
         .flat_map(|report| report.page.hosts.iter().map(|host| (host, &report.instance)))
@@ -92,14 +92,14 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     for (host, instance) in &rows {
         let cells = [
             Cell::new(&host.identity),
-            coloured(host.state),
+            state_cell(host.state),
             Cell::new(span(host.in_state_ms)),
             Cell::new(host.retry_in_ms.map_or_default(span)),
             Cell::new(shown_cause(host.step.as_deref().unwrap_or_default(), has_rules)),
             Cell::new(host.credential.as_ref().map_or_default(expiry)),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
-            Cell::new(host.credential.as_ref().map_or_default(|credential| renewal(credential, now))),
+            Cell::new(host.credential.as_ref().map_or_default(|credential| renewal_due(credential, now))),
         ];
         // A pipe gets hidden columns too, so with only one network the cell is left out.
         let network = has_networks.then(|| Cell::new(host.network.as_deref().unwrap_or_default()));
@@ -143,7 +143,7 @@ fn with_failures<'a>(
     text
 }
 
-/// Why the server has failed, or else why it is held back, or else why it was not renewed.
+/// Why the server has failed, or else why it is pending, deferred or shut down, or else why it was not renewed.
 fn last_failure(host: &HostView, is_terminal: bool) -> Option<&str> {
     if let Some(failure) = &host.failure {
         // Other programs get the whole error.
@@ -153,8 +153,7 @@ fn last_failure(host: &HostView, is_terminal: bool) -> Option<&str> {
         return Some(&failure.error);
     }
 
-    // A pending server waits for an operator to accept it, and a deferred one was put off by the site's rules
-    // or helper program. Neither has failed, nor has one that was shut down, so the reason is in the note.
+    // None of these is a failure, so the reason is in the note.
     let is_held_back = matches!(host.state, HostState::Pending | HostState::Deferred);
     let was_shut_down = host.result == Some(AttemptResult::ShutDown);
     if (is_held_back || was_shut_down)
@@ -166,7 +165,7 @@ fn last_failure(host: &HostView, is_terminal: bool) -> Option<&str> {
     host.credential.as_ref()?.problem.as_deref()
 }
 
-fn coloured(state: HostState) -> Cell {
+fn state_cell(state: HostState) -> Cell {
     let cell = Cell::new(state.name());
     match state {
         HostState::Serving => cell.fg(Color::Green),
@@ -182,7 +181,7 @@ pub(super) fn host(report: &HostReport) -> String {
     let mut out = format!("{} on {}: ", report.host, report.instance);
     match &report.now {
         None => out.push_str("no longer in the fleet; only its history is known\n"),
-        Some(now) => now_in_fleet(&mut out, now, report.removed),
+        Some(now) => write_current_state(&mut out, now, report.removed),
     }
 
     if let Some(skew) = &report.clock_skew {
@@ -209,7 +208,7 @@ pub(super) fn host(report: &HostReport) -> String {
         out = without_repeats(&out);
     }
 
-    conditions(&mut out, report);
+    write_conditions(&mut out, report);
     if let Some(protection) = &report.protection {
         let _ = writeln!(out, "  if a renewal fails: {protection}");
     }
@@ -220,7 +219,7 @@ pub(super) fn host(report: &HostReport) -> String {
         attempts.reverse();
     }
     for record in attempts {
-        attempt(&mut out, record, report);
+        write_attempt(&mut out, record, report);
     }
     out
 }
@@ -240,7 +239,7 @@ fn preflight_heading(result: PreflightOutcome) -> String {
     format!("last preflight check: {meaning}")
 }
 
-fn conditions(out: &mut String, report: &HostReport) {
+fn write_conditions(out: &mut String, report: &HostReport) {
     if report.conditions.is_empty() {
         return;
     }
@@ -297,7 +296,7 @@ fn without_repeats(text: &str) -> String {
 }
 
 /// Appends the present state of a server. It continues the line with the server's name.
-fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
+fn write_current_state(out: &mut String, now: &HostView, is_removed: bool) {
     let again = now.retry_in_ms.map_or_default(|wait| format!(", next attempt in {}", span(wait)));
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
 
@@ -316,7 +315,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }
-    admission::machine(out, now, is_removed);
+    admission::write_machine(out, now, is_removed);
 
     if let Some(credential) = &now.credential {
         let renewal = credential.renews.map_or_default(|at| format!(", renewal due {}", rfc3339(at)));
@@ -341,7 +340,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
 }
 
 /// Appends a paragraph on one attempt, with its steps and what the helper and failed steps have printed.
-fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) {
+fn write_attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) {
     let attempt = &explained.record;
     let _ = writeln!(
         out,
@@ -411,7 +410,7 @@ mod tests {
         ] {
             let problem = problem.map(str::to_owned);
             let credential = CredentialView { issued: 0, expires: 90_000, renews, stranded: false, problem };
-            assert_eq!(renewal(&credential, 1_000), expected);
+            assert_eq!(renewal_due(&credential, 1_000), expected);
         }
     }
 }

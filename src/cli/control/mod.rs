@@ -40,7 +40,7 @@ use crate::daemon::network::NetworkAccess;
 use crate::environment::{SystemContext, system_context};
 
 /// Connects, runs `action`, and closes the connection.
-async fn connected(
+async fn run_connected(
     network: &NetworkAccess,
     access: &AccessArgs,
     operation: &str,
@@ -58,7 +58,9 @@ async fn connected(
 
     let instances = match Instances::connect_over(network, access, &route, prefix).await {
         Ok(instances) => instances,
-        Err(why) => return failed(access, operation, &format!("{why}{}", listener_hint(&route)), out),
+        Err(why) => {
+            return report_failure(access, operation, &format!("{why}{}", listener_hint(&route)), out);
+        }
     };
 
     let exit = action(&instances, out).await;
@@ -66,7 +68,7 @@ async fn connected(
     exit
 }
 
-/// Like [`connected`], for commands that ask the instances as one part of their work.
+/// Like [`run_connected`], for commands that ask the instances as one part of their work.
 pub(crate) fn with_instances<T, E: From<ConnectFault>>(
     access: &AccessArgs,
     action: impl AsyncFnOnce(&Instances<'_>) -> Result<T, E>,
@@ -127,16 +129,16 @@ pub(crate) async fn run_over(
     }
 
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
-    // For `reprovision`, one instance must reply with a plan: which servers it will provision again.
     let needs_plan = ask::needs_plan(operation.name, &fields);
-    connected(network, access, operation.name, system, out, async |instances, out| {
+    run_connected(network, access, operation.name, system, out, async |instances, out| {
         if let Err(error) = instances.resolve_names(operation.name, &mut fields).await {
-            return failed(access, operation.name, &error.to_string(), out);
+            return report_failure(access, operation.name, &error.to_string(), out);
         }
 
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
-            return compared.unwrap_or_else(|why| failed(access, operation.name, &why.to_string(), out));
+            return compared
+                .unwrap_or_else(|why| report_failure(access, operation.name, &why.to_string(), out));
         }
 
         let selects_outdated = fields.get("outdated") == Some(&Value::Bool(true));
@@ -144,7 +146,7 @@ pub(crate) async fn run_over(
             && operation.name == "reprovision"
             && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
         {
-            return failed(access, operation.name, &why.to_string(), out);
+            return report_failure(access, operation.name, &why.to_string(), out);
         }
 
         // With the time of sending, a late `pause` or `resume` can't undo a newer one.
@@ -158,24 +160,24 @@ pub(crate) async fn run_over(
         };
         let mut replies = match replies {
             Ok(replies) => replies,
-            Err(fault) => return failed(access, operation.name, &fault.to_string(), out),
+            Err(fault) => return report_failure(access, operation.name, &fault.to_string(), out),
         };
         show::report_unreadable(operation.name, &mut replies);
 
         let lists_nobody = operation.name == "hosts" && replies.replies.iter().all(has_no_hosts);
         if selects_outdated
             && lists_nobody
-            && let Some(problem) = diff::uninstalled(access, system)
+            && let Some(problem) = diff::uninstalled_change(access, system)
         {
             let why = format!(
                 "unable to determine which servers are outdated: {}: run `{}`",
                 problem.text, problem.fix
             );
-            return failed(access, operation.name, &why, out);
+            return report_failure(access, operation.name, &why, out);
         }
 
         if let LocalOptions::Status(fail_on) = options {
-            if let Some(problem) = diff::uninstalled(access, system) {
+            if let Some(problem) = diff::uninstalled_change(access, system) {
                 add_problem(&mut replies, &problem);
             }
             return print_status(access, fail_on, &replies, out);
@@ -209,7 +211,7 @@ fn has_no_hosts(reply: &InstanceReply) -> bool {
         .is_ok_and(|body| body.get("hosts").and_then(Value::as_array).is_some_and(Vec::is_empty))
 }
 
-/// Adds what only this command can see to the replies to `status`.
+/// Adds a problem that was found locally to the replies to `status`.
 fn add_problem(replies: &mut InstanceReplies, problem: &HealthProblem) {
     for reply in &mut replies.replies {
         if let Ok(body) = &mut reply.body
@@ -260,7 +262,7 @@ fn print(access: &AccessArgs, operation: &str, replies: &InstanceReplies, out: &
 }
 
 /// Reports that the command has failed as a whole.
-fn failed(access: &AccessArgs, operation: &str, why: &str, out: &mut Out) -> Exit {
+fn report_failure(access: &AccessArgs, operation: &str, why: &str, out: &mut Out) -> Exit {
     if access.json {
         out.text(&format!("{}\n", show::json_failure(operation, why)));
     } else {

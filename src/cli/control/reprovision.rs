@@ -19,9 +19,9 @@ use super::{diff, show};
 use crate::api::client::InstanceReplies;
 use crate::api::{ChangeReport, ProgressReport, RequestFields, servers};
 
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `--wait` goes on while no instance can reprovision. That is enough for a failover.
-const BLOCKED_FOR: Duration = Duration::from_mins(3);
+const MAX_BLOCKED_TIME: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ReprovisionArgs {
@@ -30,7 +30,7 @@ pub struct ReprovisionArgs {
     wait: bool,
 }
 
-/// Prints the replies to the request, and waits if that is wanted.
+/// Prints the replies to the request. With `--wait`, also waits for the request to complete.
 pub(super) async fn follow(
     args: &ReprovisionArgs,
     replies: &InstanceReplies,
@@ -56,7 +56,7 @@ pub(super) async fn follow(
         }
 
         // A `retired` server was shut down on purpose when it came back, which completes its request too.
-        let selected = receipt.plan.hosts + count(&receipt.plan.left_out);
+        let selected = receipt.plan.hosts + count_servers(&receipt.plan.left_out);
         is_complete = progress.as_ref().is_some_and(|end| end.done + end.retired == selected);
     }
 
@@ -73,13 +73,12 @@ pub(super) async fn follow(
     } else if let Some(end) = progress
         && (total > 0 || end.is_stopped)
     {
-        out.text(&fold_for_stdout(&ending(&end, total)));
+        out.text(&fold_for_stdout(&final_summary(&end, total)));
     }
     exit
 }
 
-/// The number of servers in these groups.
-fn count(groups: &[LeftOut]) -> usize {
+fn count_servers(groups: &[LeftOut]) -> usize {
     groups.iter().map(|group| group.hosts).sum()
 }
 
@@ -100,15 +99,14 @@ async fn wait(
         ProgressBar::new(total as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
 
     let mut last_unblocked = Instant::now();
-    while last_unblocked.elapsed() < BLOCKED_FOR {
+    while last_unblocked.elapsed() < MAX_BLOCKED_TIME {
         let replies = instances.ask("progress", fields.clone()).await.unwrap_or_default();
         let progress = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress);
 
         if let Some(progress) = progress {
-            // `waiting` servers have not been sent a request yet, and those `away` are not back in service yet.
-            // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may pass.
-            let has_no_more_calls = progress.waiting == 0 || progress.is_stopped;
-            if progress.out_of_service == 0 && has_no_more_calls {
+            // A stop lasts until an operator acts, while a block, such as a lost connection, may pass.
+            let has_no_more_requests = progress.waiting == 0 || progress.is_stopped;
+            if progress.out_of_service == 0 && has_no_more_requests {
                 return Ok(progress);
             }
 
@@ -124,7 +122,7 @@ async fn wait(
             bar.set_message("done; no instance is responding");
         }
 
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 
     Err("stopped waiting, because no instance has been able to reprovision servers for three minutes. The \
@@ -132,9 +130,9 @@ async fn wait(
 }
 
 /// The summary after `--wait`: what has become of the `total` servers.
-fn ending(end: &ReprovisionProgress, total: usize) -> String {
+fn final_summary(end: &ReprovisionProgress, total: usize) -> String {
     let mut text = format!("{} of {} reprovisioned and back in service", end.done, servers(total));
-    let counted = end.done + end.retired + end.waiting + count(&end.stuck);
+    let counted = end.done + end.retired + end.waiting + count_servers(&end.stuck);
 
     for (hosts, what) in [
         (end.retired, "shut down by the rules or the helper"),
@@ -149,11 +147,11 @@ fn ending(end: &ReprovisionProgress, total: usize) -> String {
             let _ = write!(text, "\n  {} {what}", servers(hosts));
         }
     }
-    list(&mut text, &end.stuck, "not completed");
+    write_left_out(&mut text, &end.stuck, "not completed");
     text + "\n"
 }
 
-fn list(text: &mut String, groups: &[LeftOut], what: &str) {
+fn write_left_out(text: &mut String, groups: &[LeftOut], what: &str) {
     for LeftOut { reason, hosts, examples } in groups {
         let _ = write!(text, "\n  {} {what}, such as {}: {reason}", servers(*hosts), examples.join(", "));
     }
@@ -178,7 +176,7 @@ pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
             servers(plan.unknown)
         );
     }
-    list(&mut text, &plan.left_out, "skipped");
+    write_left_out(&mut text, &plan.left_out, "skipped");
     for warning in &receipt.policy_warnings {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }

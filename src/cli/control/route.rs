@@ -18,8 +18,8 @@ use super::AccessArgs;
 use crate::cli::check::{Style, render};
 use crate::config::settings::Config;
 use crate::config::{
-    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, initialised_file,
-    load_connection,
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load_connection,
+    why_default_is_inaccessible,
 };
 use crate::daemon::Route;
 use crate::daemon::operators::REQUESTS;
@@ -46,8 +46,8 @@ pub(crate) fn route(
     let chosen = access.config.clone().or_else(|| local_file(system));
     let (file, choria) = match chosen {
         Some(file) => (file, access.choria_config.as_deref()),
-        // A default file exists or may exist, but this user has no right to use it.
-        None if let Some(why) = closed_default(system) => {
+        // A default file exists or may exist, but this user is not allowed to read it.
+        None if let Some(why) = why_default_is_inaccessible(system) => {
             let exit = if packaged.exists() { Exit::Failure } else { Exit::Usage };
             return Err((exit, format!("error: {why}, or use --server or --config\n")));
         }
@@ -63,7 +63,7 @@ pub(crate) fn route(
     match loaded.usable() {
         // The encrypted requests of operators have fixed subjects, so `--prefix` doesn't apply.
         Ok((mut config, _)) if config.control.operator_key.is_some() => {
-            use_own_folder(&mut config);
+            prefer_files_beside_config(&mut config);
             Ok((Route::Instance(Arc::new(config)), REQUESTS.to_owned()))
         }
         Ok((config, _)) => {
@@ -99,7 +99,7 @@ fn local_file(system: &SystemContext<'_>) -> Option<PathBuf> {
 
 /// Prefers the keys and certificates beside an operator's configuration to those that it names. Its paths lead to the
 /// directory in which it was written, which may be on another machine.
-fn use_own_folder(config: &mut Config) {
+fn prefer_files_beside_config(config: &mut Config) {
     let folder = config.yaml_file.with_file_name("");
     if let Some(file) = &mut config.control.operator_key {
         *file = folder.join(&*file);

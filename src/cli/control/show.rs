@@ -54,7 +54,7 @@ pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
         let instance = plain_text(&reply.instance, false);
         match &reply.body {
             Err(error) => lines.push(format!("error: {instance}: {}", plain_text(&error.message, false))),
-            Ok(body) => lines.extend(left_out(body).map(|left| format!("{instance}: {left}"))),
+            Ok(body) => lines.extend(truncation_note(body).map(|left| format!("{instance}: {left}"))),
         }
     }
 
@@ -103,18 +103,22 @@ fn unfolded_text(operation: &str, replies: &InstanceReplies) -> String {
         "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
             format!("{instance}:\n{config:#}\n")
         }),
-        "forget" => forgotten(replies),
+        "forget" => forget_text(replies),
         // Only the replies to a dry run have this list.
-        "remove" if let Some(preview) = selection(replies, "would remove", |report| report.would_remove) => {
+        "remove"
+            if let Some(preview) =
+                selected_servers(replies, "would remove", |report| report.would_remove) =>
+        {
             preview
         }
         "remove" => {
-            each(replies, change) + selection(replies, "removed", other_names).unwrap_or_default().as_str()
+            each(replies, change_text)
+                + selected_servers(replies, "removed", removed_beyond_named).unwrap_or_default().as_str()
         }
-        "removed" => admission::removed(replies),
-        "invite" => admission::file(replies),
-        "invitations" => admission::invitations(replies),
-        _ => each(replies, change),
+        "removed" => admission::removed_table(replies),
+        "invite" => admission::invitation_text(replies),
+        "invitations" => admission::invitations_table(replies),
+        _ => each(replies, change_text),
     }
 }
 
@@ -143,7 +147,7 @@ fn escaped(value: &Value) -> Value {
 }
 
 /// Says how many hosts a page leaves out, or that it is empty. `None` for other responses.
-fn left_out(body: &Value) -> Option<String> {
+fn truncation_note(body: &Value) -> Option<String> {
     let HostsReport { page, .. } = read(body).ok()?;
     match (page.hosts.len(), page.next) {
         (0, _) => Some("no servers found".to_owned()),
@@ -156,11 +160,11 @@ fn left_out(body: &Value) -> Option<String> {
 }
 
 /// What `forget` has done or would do, and whom it leaves out.
-fn forgotten(replies: &InstanceReplies) -> String {
-    let preview = selection(replies, "would forget", |report| report.would_forget);
-    let done = preview.unwrap_or_else(|| each(replies, change));
+fn forget_text(replies: &InstanceReplies) -> String {
+    let preview = selected_servers(replies, "would forget", |report| report.would_forget);
+    let done = preview.unwrap_or_else(|| each(replies, change_text));
 
-    match selection(replies, "skipped", |report| report.left_out) {
+    match selected_servers(replies, "skipped", |report| report.left_out) {
         Some(names) => format!(
             "{done}{names}a server cannot be forgotten while it is being configured; try again later\n"
         ),
@@ -168,13 +172,13 @@ fn forgotten(replies: &InstanceReplies) -> String {
     }
 }
 
-/// The servers that were removed, unless that is only the one that the command names.
-fn other_names(report: ChangeReport) -> Option<ForgetPreview> {
+/// The servers that were removed. `None` if it is only the server that the command names.
+fn removed_beyond_named(report: ChangeReport) -> Option<ForgetPreview> {
     report.removed.filter(|removed| removed.names.iter().any(|name| Some(name) != report.host.as_ref()))
 }
 
-/// The servers that the instances have selected, each once.
-fn selection(
+/// Lists the servers that the instances have selected, without duplicates.
+fn selected_servers(
     replies: &InstanceReplies,
     title: &str,
     member: fn(ChangeReport) -> Option<ForgetPreview>,
@@ -186,22 +190,21 @@ fn selection(
     }
 
     let ForgetPreview { hosts, names } = all;
-    let is_cut = names.len() < hosts;
+    let is_truncated = names.len() < hosts;
     // Truncated lists of several instances may overlap, so the exact number is unknown.
-    let bound = if is_cut && replies.replies.len() > 1 { "at least " } else { "" };
+    let bound = if is_truncated && replies.replies.len() > 1 { "at least " } else { "" };
 
     let mut lines = vec![format!("{title} {bound}{}", servers(hosts))];
     lines.extend(names);
-    if is_cut {
+    if is_truncated {
         lines.push("…".to_owned());
     }
     Some(lines.join("\n  ") + "\n")
 }
 
 /// What one instance has done for a command, and its state afterwards.
-fn change(report: &ChangeReport) -> String {
+fn change_text(report: &ChangeReport) -> String {
     let instance = &report.instance;
-    // `says` is the instance's state in words, such as that it is paused.
     let says = &report.run_state.says;
     let warning =
         report.warning.as_ref().map_or_default(|warning| format!("{instance}: warning: {warning}\n"));

@@ -12,7 +12,7 @@ use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
 use quartermaster_common::text::counted;
 
-use super::health_summary::{JudgedSite, sites};
+use super::health_summary::{SiteHealth, sites};
 use super::show::{each, problems, readable, span};
 use crate::api::client::InstanceReplies;
 use crate::api::repeats::ShownTexts;
@@ -37,15 +37,15 @@ pub(super) fn text(replies: &InstanceReplies) -> String {
         terminal.height(&fold_for_stdout(&problems(replies).join("\n"))) + sites.len().saturating_sub(1);
     let rows = rows().saturating_sub(other_rows) / sites.len().max(1);
 
-    let render = |site: &JudgedSite| {
+    let render = |site: &SiteHealth| {
         screen(site).render_within(site.health_summary.mark(), terminal, rows, "quartermaster status | less")
     };
     sites.iter().map(render).collect::<Vec<_>>().join("\n")
 }
 
-fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String {
-    let mut text = total(replies).unwrap_or_default();
-    text.push_str(&each(replies, status));
+fn text_for_programs(replies: &InstanceReplies, sites: &[SiteHealth]) -> String {
+    let mut text = cluster_total(replies).unwrap_or_default();
+    text.push_str(&each(replies, instance_lines));
 
     // In reverse order, the worst health summary is the last line.
     for site in sites.iter().rev() {
@@ -56,7 +56,7 @@ fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String 
 
 /// The end of the text for other programs. The health summary is its last line.
 fn health_summary_lines(
-    JudgedSite { name, replies, overview, health_summary, .. }: &JudgedSite,
+    SiteHealth { name, replies, overview, health_summary, .. }: &SiteHealth,
     names_site: bool,
 ) -> String {
     let mut lines = Vec::new();
@@ -79,12 +79,12 @@ fn health_summary_lines(
     lines.concat()
 }
 
-fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> Screen {
+fn screen(SiteHealth { replies, overview, health_summary, .. }: &SiteHealth) -> Screen {
     let instances: Vec<_> = replies.iter().map(|reply| &reply.status).collect();
     let Some(first) = instances.first() else { return Screen::default() };
 
-    // Failing servers are left out here, because the table of problems shows them. The problems that decide
-    // the headline are its troubles, and the others become notes.
+    // Failing servers are left out here, because the table of problems shows them. Problems of the headline's level are
+    // shown below it, and the others become notes.
     let health_problems =
         health_summary.problems.iter().filter(|problem| problem.kind != ProblemKind::Failing);
     let deciding = if health_summary.is_bad { ProblemLevel::Bad } else { ProblemLevel::Unproven };
@@ -99,15 +99,18 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
         (shown.add(&text), problem.fix.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();
-    let problems =
-        overview.problems.iter().map(|problem| row(problem.clone(), &shown, overview.has_rules)).collect();
+    let problems = overview
+        .problems
+        .iter()
+        .map(|problem| problem_row(problem.clone(), &shown, overview.has_rules))
+        .collect();
 
     let remark =
         |problem: &HealthProblem| ("note", format!("{} → {}", shown.add(&problem.text), problem.fix));
     let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
     lines.extend(health_summary.advice.iter().map(|advice| ("warning", shown.add(advice))));
 
-    // A standby, which only waits to replace the leader, knows less about the canary rollout and renewal.
+    // A standby knows less about the canary rollout and renewal than the leader.
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
     lines.extend(notes(&active.tracker));
     if let Some(oldest) = &overview.oldest_waiting {
@@ -120,7 +123,7 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
     Screen {
         is_good: health_summary.is_good,
         headline: health_summary.headline.clone(),
-        context: context(first, &instances),
+        context: context_line(first, &instances),
         troubles,
         counts: vec![counts_line(overview)],
         columns: ["servers", "cause", "since"],
@@ -142,7 +145,7 @@ fn counts_line(overview: &FleetOverview) -> String {
     counts.join("   ")
 }
 
-fn row(
+fn problem_row(
     Problem { hosts, since_ms, example, advice }: Problem,
     shown: &ShownTexts,
     has_rules: bool,
@@ -156,8 +159,8 @@ fn row(
     }
 }
 
-/// Says whom the health summary is about: the site, its instances, and their leader.
-fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
+/// The site, its instances and their leader.
+fn context_line(first: &StatusReport, all: &[&StatusReport]) -> String {
     let site = if first.site.is_empty() { String::new() } else { format!("site {} · ", first.site) };
     let leader = all.iter().find(|instance| instance.cluster == "election" && instance.run_state.leading);
 
@@ -194,7 +197,7 @@ fn notes(view: &TrackerView) -> Vec<(&'static str, String)> {
 }
 
 /// The servers of all instances of one cluster, each once.
-fn total(replies: &InstanceReplies) -> Option<String> {
+fn cluster_total(replies: &InstanceReplies) -> Option<String> {
     let all: Vec<StatusReply> = readable(replies).collect();
     let (first, others) = all.split_first()?;
     let is_one_cluster =
@@ -214,7 +217,7 @@ fn by_state(count: impl Fn(HostState) -> usize) -> String {
 }
 
 /// The lines of one instance for other programs. Each begins with the instance's name.
-fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
+fn instance_lines(StatusReply { status, overview, .. }: &StatusReply) -> String {
     let StatusReport { instance, fleet, .. } = status;
     let counts = &fleet.counts;
 
@@ -244,7 +247,6 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
             fleet.turned_away_total
         ));
     }
-    // Provider steps are changes on other systems, such as DNS, that a failed attempt has to take back.
     if counts.pending_undo > 0 {
         lines.push(format!(
             "provider steps of {} servers could not be undone; {} of these servers are waiting for `retry` or `forget`",
@@ -252,13 +254,13 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
         ));
     }
 
-    lines.extend(tracker(&status.tracker));
-    lines.extend(overview.iter().flat_map(attention));
+    lines.extend(tracker_lines(&status.tracker));
+    lines.extend(overview.iter().flat_map(waiting_and_failing_lines));
     format!("{instance}: {}\n", lines.join(&format!("\n{instance}: ")))
 }
 
 /// The lines on the canary rollout, on requests to reprovision, and on the expiry of credentials.
-fn tracker(view: &TrackerView) -> Vec<String> {
+fn tracker_lines(view: &TrackerView) -> Vec<String> {
     let TrackerView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut lines = Vec::new();
 
@@ -275,9 +277,7 @@ fn tracker(view: &TrackerView) -> Vec<String> {
     if credentials.known > 0 {
         let next = credentials.next_expiry.map_or_default(|at| format!(", next expiry {}", rfc3339(at)));
         let known = servers(credentials.known);
-        // Overdue servers should have been renewed by now, but their credentials are still valid.
         let overdue = credentials.overdue;
-        // Stranded servers have expired credentials, or have not come back into service after a change.
         let stranded = credentials.stranded;
         lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} out of service"));
     }
@@ -290,7 +290,7 @@ fn tracker(view: &TrackerView) -> Vec<String> {
 }
 
 /// The lines on servers that wait, are slow or fail.
-fn attention(overview: &FleetOverview) -> Vec<String> {
+fn waiting_and_failing_lines(overview: &FleetOverview) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(oldest) = &overview.oldest_waiting {
         lines.push(format!("{} has been waiting longest, {}", oldest.identity, span(oldest.waited_ms)));

@@ -12,19 +12,20 @@ use quartermaster_common::fold::fold_for_stdout;
 use serde_json::Value;
 
 use super::ask::Instances;
-use super::{WatchArgs, add_problem, connected, diff, failed, health_summary, print, show, status};
+use super::{
+    WatchArgs, add_problem, diff, health_summary, print, report_failure, run_connected, show, status,
+};
 use crate::api::RequestFields;
 use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::daemon::network::NetworkAccess;
 use crate::environment::SystemContext;
 
-/// The escape sequence that clears the terminal.
-const CLEAR: &str = "\x1b[2J";
+const CLEAR_SCREEN: &str = "\x1b[2J";
 
 pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     let operation = if args.name.is_some() { "host" } else { "status" };
     let network = NetworkAccess::real();
-    actix_rt::System::new().block_on(connected(
+    actix_rt::System::new().block_on(run_connected(
         &network,
         &args.access,
         operation,
@@ -34,12 +35,12 @@ pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out)
             let mut fields: RequestFields =
                 args.name.iter().map(|name| ("name".to_owned(), name.as_str().into())).collect();
             if let Err(error) = instances.resolve_names(operation, &mut fields).await {
-                return failed(&args.access, operation, &error.to_string(), out);
+                return report_failure(&args.access, operation, &error.to_string(), out);
             }
 
             let redraws = std::io::stdout().is_terminal() && !args.access.json;
             if redraws {
-                out.text(CLEAR);
+                out.text(CLEAR_SCREEN);
             }
 
             let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -83,7 +84,7 @@ async fn print_replies(
     if let Ok(replies) = &mut replies {
         show::report_unreadable(operation, replies);
         if args.name.is_none()
-            && let Some(problem) = diff::uninstalled(&args.access, system)
+            && let Some(problem) = diff::uninstalled_change(&args.access, system)
         {
             add_problem(replies, &problem);
         }

@@ -10,18 +10,18 @@ use zeroize::Zeroizing;
 /// The fields of an input, whose values stay as they are written.
 type Members<'a> = BTreeMap<String, &'a RawValue>;
 
-pub(super) fn has_sign(input: &[u8]) -> bool {
+pub(super) fn has_flag(input: &[u8]) -> bool {
     let members: Members<'_> = serde_json::from_slice(input).unwrap_or_default();
-    members.get(DRY_RUN).is_some_and(|sign| sign.get() == "true")
+    members.get(DRY_RUN).is_some_and(|flag| flag.get() == "true")
 }
 
 /// Appends the field and leaves the rest as it is, because some helpers rely on the order of the fields. `input` is a
 /// JSON object with at least one field.
-pub(super) fn with_sign(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::Error> {
-    let sign = to_raw_value(&true)?;
+pub(super) fn with_flag(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::Error> {
+    let flag = to_raw_value(&true)?;
     let mut members: Members<'_> = serde_json::from_slice(input)?;
 
-    match (members.insert(DRY_RUN.to_owned(), &sign), input.trim_ascii_end().strip_suffix(b"}")) {
+    match (members.insert(DRY_RUN.to_owned(), &flag), input.trim_ascii_end().strip_suffix(b"}")) {
         (None, Some(fields)) => Ok([fields, format!(r#","{DRY_RUN}":true}}"#).as_bytes()].concat().into()),
         (Some(written), _) if written.get() == "true" => Ok(input.to_vec().into()),
         _ => serde_json::to_vec(&members).map(Zeroizing::new),

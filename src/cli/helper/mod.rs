@@ -52,8 +52,7 @@ use crate::daemon::operators::admin_callers;
 use crate::daemon::settings;
 use crate::environment::SystemContext;
 
-/// Stands in for choria.cfg if there is none.
-const NO_FILE: &str = "/dev/null";
+const NO_CHORIA_FILE: &str = "/dev/null";
 /// The beginnings of the configuration keys whose faults affect the test.
 const RELEVANT_KEYS: [&str; 4] = ["helper", "features", "rules", "certificates"];
 
@@ -122,7 +121,7 @@ enum TestError {
 
 /// Runs the helper once and prints a report.
 pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
-    let Some((config, rules)) = configuration(args) else { return Exit::Failure };
+    let Some((config, rules)) = load_configuration(args) else { return Exit::Failure };
     match test(args, &config, rules.as_ref()) {
         Ok(report) => {
             // Whoever asks for the secrets wants to see everything.
@@ -145,20 +144,18 @@ pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
 }
 
 /// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
-fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
+fn load_configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
     let system = crate::environment::system_context();
     let yaml =
         args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
-    // `closed_default` gives a reason if the user lacks the rights for the default file.
     if args.config.is_none()
-        && let Some(why) = crate::config::closed_default(&system)
+        && let Some(why) = crate::config::why_default_is_inaccessible(&system)
     {
         say(&format!("error: {why}, or use --config\n"));
         return None;
     }
     if args.config.is_none() && yaml.as_os_str() != PACKAGED_FILE {
-        // Tell the user if `init` made these files for another folder, where they may differ.
-        crate::cli::check::copy::note_destination(&yaml);
+        crate::cli::check::copy::note_if_generated_elsewhere(&yaml);
     }
 
     let mut loaded = load_files(&yaml, args.choria_config.as_deref(), &system);
@@ -172,7 +169,7 @@ fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
 
     // Without a choria.cfg the network is unknown, so don't judge the reply by the default, Puppet's files.
     if let Some(config) = &mut loaded.config
-        && config.choria_file == Path::new(NO_FILE)
+        && config.choria_file == Path::new(NO_CHORIA_FILE)
     {
         config.security = Security::Insecure;
     }
@@ -193,7 +190,7 @@ pub(super) fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemCont
     }
 
     // Helper authors often have no choria.cfg, and that of the user may be for another network.
-    let loaded = load(yaml, Some(Path::new(NO_FILE)), system);
+    let loaded = load(yaml, Some(Path::new(NO_CHORIA_FILE)), system);
     let Some(config) = &loaded.config else { return loaded };
 
     let packaged = Path::new(PACKAGED_CHORIA_FILE);
@@ -207,8 +204,8 @@ pub(super) fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemCont
     }
 }
 
-/// Whether Quartermaster would add a certificate to this reply, or why it can't.
-fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bool, String> {
+/// Whether Quartermaster would add a certificate to this reply, or why it refuses to.
+fn would_add_certificate(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bool, String> {
     if !config.attempt.certifies(name, reply).map_err(|error| error.to_string())? {
         return Ok(false);
     }
@@ -233,13 +230,13 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
 
     let (mut input, server, origin) = input(args, config, quartermaster_common::clock::now().seconds())?;
     if is_dry_run(args, config) {
-        input = dry_run::with_sign(&input)?;
+        input = dry_run::with_flag(&input)?;
     }
 
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     report.note_origin(origin);
-    report.dry_run = rules.is_none().then(|| dry_run::has_sign(&input));
+    report.dry_run = rules.is_none().then(|| dry_run::has_flag(&input));
     report.may_ignore_dry_run = !config.helper_dry_run;
 
     let reply = match (rules, config.helper_protocol) {
@@ -278,8 +275,8 @@ fn judge(
     report: &HelperReport,
     timeout: Duration,
 ) -> HelperOutcome {
-    // As in a rehearsal, a helper that signs may leave that out in a dry run.
-    let certifies = certifies(config, &server.identity, reply);
+    // As in a preflight check, a helper that signs certificates may skip signing in a dry run.
+    let certifies = would_add_certificate(config, &server.identity, reply);
     let is_unsigned = config.attempt.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
     let would_sign = is_unsigned && config.helper_dry_run && report.dry_run == Some(true);
 
@@ -315,10 +312,10 @@ fn judge(
         outcome.warnings.extend(outcome::unknown_keys(stdout));
     }
 
-    // To renew a running server, the daemon calls it through its second login, `fleet`. The server's action
-    // policy must allow that to the names of this login, which are only known with a choria.cfg. A deferred
-    // server gets no policy yet, and without `fleet` or a known network there is nothing to judge.
-    let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
+    // Renewal sends its requests over the fleet connection, so the server's action policy must allow that connection's
+    // caller IDs. These are only known with a choria.cfg. A deferred server gets no policy yet, and without `fleet` or
+    // a known network there is nothing to check.
+    let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_CHORIA_FILE);
     let callers = if knows_callers { network.fleet_callers() } else { vec![PolicyCaller::default()] };
     let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
     if checks_policy
@@ -340,8 +337,9 @@ fn judge(
         }
     }
 
-    let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
-    if is_judged && networks.renewal_obstacle(reply).is_some() {
+    let checks_renewal =
+        knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
+    if checks_renewal && networks.renewal_obstacle(reply).is_some() {
         let warning = "this configuration would prevent renewal, so only new servers receive it; reprovisioning a running \
              server with it fails unless you use `reprovision --force`";
         outcome.warnings.push(warning.to_owned());
@@ -370,7 +368,7 @@ fn apply_rules(
     report.rules = Some(tried_rules);
 
     let json = reply.as_ref().ok().map(|found| Zeroizing::new(found.value.to_json()));
-    report.answered(json.as_deref().map(String::as_str));
+    report.record_outputs(json.as_deref().map(String::as_str));
     Ok(reply.map(|found| found.reply).map_err(|error| causes(&error)))
 }
 
@@ -386,7 +384,7 @@ async fn execute_once(
     report.took = started.elapsed();
 
     let execution = execution.map_err(|error| error.chain())?;
-    report.ended(&execution);
+    report.record_execution(&execution);
     settings.reply_of(&execution).map_err(|error| error.chain())
 }
 
@@ -400,7 +398,7 @@ fn input(
         let bytes = read(file).map_err(|source| TestError::Read { file: file.clone(), source })?;
         let server = serde_json::from_slice(&bytes)
             .map_err(|source| TestError::Input { file: file.clone(), source })?;
-        return Ok((bytes, server, InputOrigin::AsAsked));
+        return Ok((bytes, server, InputOrigin::Requested));
     }
 
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
@@ -409,24 +407,26 @@ fn input(
         let token = config.attempt.token.expose_secret();
         sample::input(&identity, *config.attempt.features, token, claims.as_ref(), now)
     };
-    let has_login = config.choria_file != Path::new(NO_FILE) || config.control.has_login();
+    let can_reach_instances =
+        config.choria_file != Path::new(NO_CHORIA_FILE) || config.control.has_own_connection();
     let (mut input, origin) = if args.sample {
-        (sample()?, InputOrigin::AsAsked)
-    } else if has_login {
+        (sample()?, InputOrigin::Requested)
+    } else if can_reach_instances {
         match real_input(config, &identity) {
             Ok((input, from)) => (input, InputOrigin::Real(from)),
             Err(NoInput::Ambiguous(name)) => return Err(name.into()),
-            Err(NoInput::Unavailable(why)) => (sample()?, InputOrigin::Invented(why)),
+            Err(NoInput::Unavailable(why)) => (sample()?, InputOrigin::SampleInstead(why)),
         }
     } else {
         (
             sample()?,
-            InputOrigin::Invented("without --choria-config, no running instance can be queried".to_owned()),
+            InputOrigin::SampleInstead(
+                "without --choria-config, no running instance can be queried".to_owned(),
+            ),
         )
     };
 
-    // A helper program only gets `machine`, the verified host key, with admission, which ties each name to
-    // such a key. Rules always get it.
+    // A helper only gets the verified host key if admission is enabled. Rules always get it.
     if !config.attempt.features.admission && config.rules.is_none() {
         input.machine = None;
     }
@@ -500,14 +500,14 @@ async fn provision(
     input: &[u8],
     report: &mut HelperReport,
 ) -> Result<HelperReply, String> {
-    report.answered(None);
+    report.record_outputs(None);
     let schema = provider.start().await.map_err(|error| format!("the provider did not start: {error}"))?;
     let problems = schema_problems(&schema, *config.attempt.features);
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
     }
 
-    if let Some(why) = dry_run_obstacle(&schema).filter(|_| dry_run::has_sign(input)) {
+    if let Some(why) = dry_run_obstacle(&schema).filter(|_| dry_run::has_flag(input)) {
         report.dry_run = None;
         return Err(format!("{why}; declare it, or run the helper with its side effects by adding --real"));
     }
@@ -531,6 +531,6 @@ async fn provision(
         }
     };
 
-    report.answered(Some(&Zeroizing::new(outputs.to_json())));
+    report.record_outputs(Some(&Zeroizing::new(outputs.to_json())));
     reply_of_outputs(&outputs).map_err(|error| format!("the provider's outputs are invalid: {error}"))
 }

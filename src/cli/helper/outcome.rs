@@ -123,7 +123,11 @@ pub(super) struct ReplyContext<'a> {
     pub certifies: Result<bool, String>,
 }
 
-pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
+pub(crate) fn outcome(
+    reply: &HelperReply,
+    server: &ServerInput,
+    context: &ReplyContext<'_>,
+) -> HelperOutcome {
     let mut outcome = HelperOutcome { decision: HelperDecision::Configure, ..HelperOutcome::default() };
     let wish = HelperWish::of(reply);
     if wish == Ok(HelperWish::Defer) {
@@ -138,17 +142,17 @@ pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyCon
     }
     if wish == Ok(HelperWish::Shutdown) {
         outcome.decision = HelperDecision::Shutdown;
-        outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
+        outcome.request("shutdown", &ShutdownInput { token: context.token.into() });
         return outcome;
     }
 
-    if let Err(refusal) = &site.certifies {
+    if let Err(refusal) = &context.certifies {
         outcome.errors.push(refusal.clone());
     }
-    outcome.check_certificate(reply, site);
-    outcome.check_token(reply, server, site);
+    outcome.check_certificate(reply, context);
+    outcome.check_token(reply, server, context);
 
-    if outcome.upgrade(reply, server, site) {
+    if outcome.plan_upgrade(reply, server, context) {
         outcome.decision = HelperDecision::Upgrade;
     } else {
         if reply.configuration.is_empty() {
@@ -156,9 +160,9 @@ pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyCon
                 .errors
                 .insert(0, "`configuration` is empty: the server would not be configured".to_owned());
         } else {
-            outcome.check_needs(reply, server, site);
+            outcome.check_startup_needs(reply, server, context);
         }
-        outcome.configure(reply, server, site);
+        outcome.plan_configure(reply, server, context);
     }
 
     if !outcome.errors.is_empty() {
@@ -199,7 +203,7 @@ pub(crate) fn missing_policy(reply: &HelperReply, callers: &[PolicyCaller]) -> O
 pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
     let keys = || HelperReply::ENDING_KEYS.into_iter().chain(HelperReply::CONTENT_KEYS);
-    // A key in another case stands in for a missing one. That doesn't apply to `revision`.
+    // A key that differs only in upper and lower case is accepted if the exact key is missing, except for `revision`.
     let is_replaceable = |known: &str| known != "revision" && members.get(known).is_none_or(Value::is_null);
     let is_read = |key: &str| {
         keys().any(|known| key == known || (key.eq_ignore_ascii_case(known) && is_replaceable(known)))
@@ -212,8 +216,8 @@ pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
 }
 
 impl HelperOutcome {
-    /// Records that the server would be in none of the monitored collectives. `is_refused`: an instance would not
-    /// send this configuration.
+    /// Records that the server would be in none of the monitored collectives. That is an error if an instance would
+    /// refuse to send the configuration.
     pub(super) fn note_outside_collectives(&mut self, problem: String, is_refused: bool) {
         // The check of the configuration has warned of it too, without naming the network.
         self.warnings.retain(|warning| !problem.starts_with(warning.as_str()));
@@ -234,14 +238,14 @@ impl HelperOutcome {
     }
 
     /// Checks that the reply has everything that the server needs in order to start.
-    fn check_needs(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+    fn check_startup_needs(&mut self, reply: &HelperReply, server: &ServerInput, context: &ReplyContext<'_>) {
         let csr = server.csr.clone().map(|CsrFields { csr, ssldir }| CsrReply {
             csr,
             ssldir,
             public_key: String::new(),
         });
         let token_folder = match &server.ed25519_pubkey {
-            Some(key) if site.features.ed25519 => Some(key.directory.as_str()),
+            Some(key) if context.features.ed25519 => Some(key.directory.as_str()),
             _ => None,
         };
         let target = ReplyTarget {
@@ -250,31 +254,31 @@ impl HelperOutcome {
             csr: csr.as_ref(),
             organisation: server.jwt.as_ref().and_then(|claims| claims.ou.as_deref()),
             // A refusal to sign has been reported already, and must not also count as a missing certificate.
-            will_be_certified: site.certifies != Ok(false),
+            will_be_certified: context.certifies != Ok(false),
         };
         let certain = ServerCertainties {
-            joins_network: site.joins_network,
+            joins_network: context.joins_network,
             provisions_by_default: server.jwt.as_ref().is_some_and(|claims| claims.chpd == Some(true)),
             has_no_other_settings: true,
         };
 
-        let problems = judge_reply_given(reply, &target, &site.network, certain, site.now);
+        let problems = judge_reply_given(reply, &target, &context.network, certain, context.now);
         self.errors.extend(problems.errors);
         self.warnings.extend(problems.warnings);
     }
 
-    fn check_certificate(&mut self, reply: &HelperReply, site: &ReplyContext<'_>) {
-        if let Some(problem) = key_problem(reply, site.features) {
+    fn check_certificate(&mut self, reply: &HelperReply, context: &ReplyContext<'_>) {
+        if let Some(problem) = key_problem(reply, context.features) {
             self.errors.push(format!("`key` cannot be encrypted for the server: {problem}"));
         }
-        if reply.certificate.is_empty() && site.features.pki && site.certifies == Ok(false) {
+        if reply.certificate.is_empty() && context.features.pki && context.certifies == Ok(false) {
             self.warnings.push("features.pki is enabled, but `certificate` is missing".to_owned());
         }
     }
 
     /// Works out the claims of the token that the server would get.
-    fn check_token(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
-        if !site.features.ed25519 {
+    fn check_token(&mut self, reply: &HelperReply, server: &ServerInput, context: &ReplyContext<'_>) {
+        if !context.features.ed25519 {
             if reply.server_claims.is_some() {
                 self.warnings.push("`server_claims` is ignored: features.ed25519 is disabled".to_owned());
             }
@@ -298,7 +302,7 @@ impl HelperOutcome {
             reply.server_claims.as_ref(),
             &reply.configuration,
         );
-        if let Some(exp) = order.exp.filter(|exp| exp - site.now <= MIN_VALIDITY) {
+        if let Some(exp) = order.exp.filter(|exp| exp - context.now <= MIN_VALIDITY) {
             self.warnings.push(format!(
                 "`server_claims.exp` is {exp}, a date in the past or less than an hour away: the configured \
                  validity is used instead"
@@ -313,24 +317,29 @@ impl HelperOutcome {
             "collectives": order.collectives,
             "permissions": permissions,
             "pub_subjects": order.pub_subjects,
-            "exp": order.exp.filter(|exp| exp - site.now > MIN_VALIDITY),
+            "exp": order.exp.filter(|exp| exp - context.now > MIN_VALIDITY),
         }));
     }
 
     /// Returns true if the server would be upgraded. Then it is not configured until it returns.
-    fn upgrade(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> bool {
+    fn plan_upgrade(
+        &mut self,
+        reply: &HelperReply,
+        server: &ServerInput,
+        context: &ReplyContext<'_>,
+    ) -> bool {
         if reply.upgrade.is_empty() {
             return false;
         }
-        if !site.features.upgrades {
+        if !context.features.upgrades {
             self.warnings.push("`upgrade` is ignored: features.upgrades is disabled".to_owned());
             return false;
         }
 
         let inventory: Inventory = serde_json::from_str(&server.inventory).unwrap_or_default();
         let software = ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable };
-        let repository = Some(site.upgrades_repository).filter(|repository| !repository.is_empty());
-        let problem = match update_request(reply, software, repository, site.token) {
+        let repository = Some(context.upgrades_repository).filter(|repository| !repository.is_empty());
+        let problem = match update_request(reply, software, repository, context.token) {
             None => return false,
             Some(Ok(input)) => {
                 self.request("release_update", &input);
@@ -340,7 +349,7 @@ impl HelperOutcome {
         };
 
         let text = format!("upgrade to {}: {problem}", reply.upgrade);
-        if site.upgrades_optional {
+        if context.upgrades_optional {
             self.warnings.push(format!(
                 "{text}; upgrades are optional, so the server would be configured without the upgrade"
             ));
@@ -350,7 +359,7 @@ impl HelperOutcome {
         false
     }
 
-    fn configure(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+    fn plan_configure(&mut self, reply: &HelperReply, server: &ServerInput, context: &ReplyContext<'_>) {
         let config = ConfigureInput::config_text(&reply.configuration);
         let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());
         let placeholder = |is_sent: bool, text: &'static str| if is_sent { text } else { "" };
@@ -358,11 +367,11 @@ impl HelperOutcome {
             server_token: placeholder(self.server_token.is_some(), "(the server's token, signed)"),
             encrypted_key: placeholder(reply.key.is_some(), KEY_PLACEHOLDER),
             ecdh_public: placeholder(reply.key.is_some(), "(the provisioner's public key for this server)"),
-            token: site.token,
+            token: context.token,
         };
 
         let mut request = configure_request(reply, &config, csr_directory, own);
-        if site.certifies == Ok(true) {
+        if context.certifies == Ok(true) {
             request.certificate = "(the server's certificate, signed)".into();
             if reply.ca.is_empty() {
                 request.ca = "(the CA of choria.cfg)".into();
@@ -370,6 +379,6 @@ impl HelperOutcome {
         }
 
         self.request("configure", &request);
-        self.request("restart", &restart_request(site.token));
+        self.request("restart", &restart_request(context.token));
     }
 }

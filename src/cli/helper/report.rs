@@ -47,11 +47,11 @@ enum HelperEnd {
 /// Where the helper's input came from.
 pub(super) enum InputOrigin {
     /// The file or the sample that the command line names.
-    AsAsked,
-    /// From this instance and time.
+    Requested,
+    /// A real server's input. The text names the instance and the time.
     Real(String),
-    /// A sample, for this reason.
-    Invented(String),
+    /// A sample, with the reason why the real input is unavailable.
+    SampleInstead(String),
 }
 
 #[derive(Debug, Serialize)]
@@ -124,14 +124,14 @@ impl HelperReport {
 
     pub(crate) fn note_origin(&mut self, origin: InputOrigin) {
         match origin {
-            InputOrigin::AsAsked => {}
+            InputOrigin::Requested => {}
             InputOrigin::Real(from) => self.input_from = from,
-            InputOrigin::Invented(why) => self.invented_because = Some(why),
+            InputOrigin::SampleInstead(why) => self.invented_because = Some(why),
         }
     }
 
     /// Adds the exit status and the output of a process.
-    pub(super) fn ended(&mut self, execution: &Execution) {
+    pub(super) fn record_execution(&mut self, execution: &Execution) {
         self.ended = match (execution.ending, execution.status) {
             (RunEnding::TimedOut, _) => HelperEnd::TimedOut,
             (RunEnding::Overflowed, _) => HelperEnd::TooMuchOutput,
@@ -150,7 +150,7 @@ impl HelperReport {
     }
 
     /// Sets the outputs of a provider as JSON, if there are some.
-    pub(super) fn answered(&mut self, outputs: Option<&str>) {
+    pub(super) fn record_outputs(&mut self, outputs: Option<&str>) {
         self.ended = if outputs.is_some() { HelperEnd::Answered } else { HelperEnd::NotAnswered };
         self.stdout_bytes = outputs.map_or(0, str::len);
         self.stdout = outputs.map(|outputs| decoded(outputs.as_bytes()));
@@ -212,7 +212,7 @@ impl HelperReport {
         lines.join("\n") + "\n"
     }
 
-    /// The verdict and what explains it, with as many of the server's settings as fit into `rows`.
+    /// The result and its explanation, with as many of the server's settings as fit into `rows`.
     pub(super) fn screen(&self, terminal: Terminal, rows: usize) -> String {
         let top = fold_for_stdout(&[self.heading(), self.explanation()].concat().join("\n")) + "\n";
         let end = fold_for_stdout(&self.conclusion().join("\n")) + "\n";
@@ -234,7 +234,7 @@ impl HelperReport {
         vec![
             format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
             format!("server    {} ({})", self.identity, self.input_from),
-            format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
+            format!("ran       {ms} ms, {}, {} bytes of output", self.ending_text(), self.stdout_bytes),
         ]
     }
 
@@ -264,7 +264,7 @@ impl HelperReport {
         if text.is_empty() { text } else { format!("\nresult\n{text}") }
     }
 
-    /// The last line is the verdict.
+    /// The last line is the result.
     fn conclusion(&self) -> Vec<String> {
         let mut lines = vec![String::new()];
         let kind_of_run = self.dry_run.map(|is_dry| match is_dry {
@@ -281,11 +281,11 @@ impl HelperReport {
         }
         lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
         lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
-        lines.push(self.rule().to_owned());
+        lines.push(self.result_line().to_owned());
         lines
     }
 
-    fn end(&self) -> String {
+    fn ending_text(&self) -> String {
         match self.ended {
             HelperEnd::Status(status) => format!("exit status {status}"),
             HelperEnd::Signal(signal) => format!("killed by signal {signal}"),
@@ -297,7 +297,7 @@ impl HelperReport {
         }
     }
 
-    const fn rule(&self) -> &'static str {
+    const fn result_line(&self) -> &'static str {
         match self.outcome.decision {
             HelperDecision::Configure if self.outcome.is_unconfirmable => {
                 "not good: the server would be configured, but Quartermaster could never confirm that it is in \

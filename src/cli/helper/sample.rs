@@ -25,7 +25,7 @@ use crate::site::IMAGE_TOKEN;
 /// The directory for the sample server's TLS files.
 const SSLDIR: &str = "/etc/choria/ssl";
 /// The directory for its Ed25519 seed.
-const DIRECTORY: &str = "/etc/choria";
+const SEED_DIRECTORY: &str = "/etc/choria";
 const HOST_KEY: &str = "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU";
 const DAY: i64 = 24 * 60 * 60;
 
@@ -73,7 +73,7 @@ pub(crate) fn input(
     if features.pki {
         input.csr = Some(ThrowawayKey::generate()?.request(&[identity.to_string()], SSLDIR)?);
     }
-    input.ed25519_pubkey = features.ed25519.then(|| throwaway_ed25519(DIRECTORY)).transpose()?;
+    input.ed25519_pubkey = features.ed25519.then(|| throwaway_ed25519(SEED_DIRECTORY)).transpose()?;
     input.inventory = inventory(own_claims.map_or(features.upgrades, |claims| claims.update))?;
     input.jwt = match own_claims {
         _ if !features.jwt => None,

@@ -63,7 +63,6 @@ pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
         set_no_new_privs(true).map_err(|error| CommandError::system("could not drop privileges", error))?;
     }
 
-    // Set the limits last, because this process may already exceed them, which makes other system calls fail.
     let limits = [
         (Resource::Nofile, args.open_files, "open files"),
         (Resource::As, args.memory, "memory"),

@@ -63,9 +63,8 @@ pub(crate) fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// A file or the operating system has failed. `attempt` says at what.
-    #[error("{attempt}: {source}")]
-    System { attempt: String, source: Box<dyn Error> },
+    #[error("{what_failed}: {source}")]
+    System { what_failed: String, source: Box<dyn Error> },
     #[error("{} cannot be read: {}", program.display(), causes(source.as_ref()))]
     UnreadableProgram { program: PathBuf, source: Box<dyn Error> },
     /// `advice` says how to get access, if that is what is missing.
@@ -85,8 +84,8 @@ pub(crate) enum CommandError {
 }
 
 impl CommandError {
-    fn system(attempt: impl Into<String>, source: impl Into<Box<dyn Error>>) -> Self {
-        Self::System { attempt: attempt.into(), source: source.into() }
+    fn system(what_failed: impl Into<String>, source: impl Into<Box<dyn Error>>) -> Self {
+        Self::System { what_failed: what_failed.into(), source: source.into() }
     }
 }
 

@@ -132,7 +132,7 @@ fn params(frame: &Value) -> Value {
 /// Answers from the first matching call that wasn't played yet, or else from the last matching one, or else
 /// from the most similar one.
 fn play(calls: &mut [RecordedCall], method: &str, params: &Value) -> RecordedAnswer {
-    let fits = |call: &RecordedCall| call.method == method && same(&call.params, params);
+    let fits = |call: &RecordedCall| call.method == method && matches_recorded(&call.params, params);
     let fresh = calls.iter().position(|call| !call.played && fits(call));
     let found =
         fresh.or_else(|| calls.iter().rposition(fits)).or_else(|| most_similar(calls, method, params));
@@ -177,20 +177,22 @@ fn common_attrs(recorded: &Value, asked: &Value) -> usize {
     recorded
         .iter()
         .filter(|(_, value)| !value.as_str().is_some_and(is_masked))
-        .filter(|(name, value)| asked.get(*name).is_some_and(|asked| same(value, asked)))
+        .filter(|(name, value)| asked.get(*name).is_some_and(|asked| matches_recorded(value, asked)))
         .count()
 }
 
 /// Compares a recorded value with a requested one. Masked secrets in the recording match any value.
-fn same(recorded: &Value, asked: &Value) -> bool {
+fn matches_recorded(recorded: &Value, asked: &Value) -> bool {
     match (recorded, asked) {
         (Value::String(text), _) if is_masked(text) => true,
         (Value::Object(one), Value::Object(other)) => {
             one.len() == other.len()
-                && one.iter().all(|(name, value)| other.get(name).is_some_and(|other| same(value, other)))
+                && one
+                    .iter()
+                    .all(|(name, value)| other.get(name).is_some_and(|other| matches_recorded(value, other)))
         }
         (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| same(one, other))
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| matches_recorded(one, other))
         }
         (Value::String(one), Value::String(other)) if one.contains(MASK) => has_unmasked_parts(other, one),
         _ => recorded == asked,
@@ -257,7 +259,7 @@ mod tests {
     #[test]
     fn a_redacted_value_matches_any_value() {
         let recorded = json!({"identity": "web1", "token": REDACTED});
-        assert!(same(&recorded, &json!({"identity": "web1", "token": "s3cret"})));
-        assert!(!same(&recorded, &json!({"identity": "web2", "token": "s3cret"})));
+        assert!(matches_recorded(&recorded, &json!({"identity": "web1", "token": "s3cret"})));
+        assert!(!matches_recorded(&recorded, &json!({"identity": "web2", "token": "s3cret"})));
     }
 }

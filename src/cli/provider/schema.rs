@@ -105,8 +105,7 @@ fn cache(file: &Path, printed: &[u8]) -> std::io::Result<()> {
     durable::replace(file, printed)
 }
 
-/// Version of the lock file's format.
-const FORM: u32 = 1;
+const LOCK_FORMAT: u32 = 1;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -156,18 +155,18 @@ pub(crate) async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     let mut exit = Exit::Success;
     for program in &args.programs {
         let key = program.to_string_lossy().into_owned();
-        let (seen, schema) = inspect(program).await?;
+        let (current, schema) = inspect(program).await?;
         if args.check {
-            match compare(lock.providers.get(&key), &seen, &schema) {
-                None => out.text(&format!("{key}: as locked ({} {})\n", seen.name, seen.version)),
+            match compare(lock.providers.get(&key), &current, &schema) {
+                None => out.text(&format!("{key}: as locked ({} {})\n", current.name, current.version)),
                 Some(difference) => {
                     out.text(&format!("{key}: {difference}\n"));
                     exit = Exit::Failure;
                 }
             }
         } else {
-            out.text(&format!("{key}: {} {} {}\n", seen.name, seen.version, seen.sha256));
-            lock.providers.insert(key, seen);
+            out.text(&format!("{key}: {} {} {}\n", current.name, current.version, current.sha256));
+            lock.providers.insert(key, current);
         }
     }
 
@@ -186,22 +185,22 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), Comman
     let probed =
         probe(&settings, &Orphans::unadopted()).await.map_err(|error| CommandError::Call(error.into()))?;
 
-    let seen = LockedProvider {
+    let current = LockedProvider {
         name: probed.schema.name.clone(),
         version: probed.schema.version.clone(),
         sha256: sha256.to_string(),
         schema_sha256: schema_digest(&probed.schema),
     };
-    Ok((seen, probed.schema))
+    Ok((current, probed.schema))
 }
 
 /// Describes the difference. Returns `None` if there is none.
-fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Schema) -> Option<String> {
+fn compare(locked: Option<&LockedProvider>, current: &LockedProvider, schema: &Schema) -> Option<String> {
     let Some(locked) = locked else { return Some("is not in the lock file".to_owned()) };
-    // Not compared with `seen`, because an earlier release may have computed another digest for the same
+    // Not compared with `current`, because an earlier release may have computed another digest for the same
     // schema.
     let is_same_schema = has_schema_digest(schema, &locked.schema_sha256);
-    if locked.sha256 == seen.sha256 && is_same_schema {
+    if locked.sha256 == current.sha256 && is_same_schema {
         return None;
     }
 
@@ -210,7 +209,7 @@ fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Sche
     } else {
         "has a different schema"
     };
-    Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
+    Some(format!("{what}: {} {}, expected {} {}", current.name, current.version, locked.name, locked.version))
 }
 
 /// Reads a lock file. A missing one counts as empty.
@@ -218,7 +217,7 @@ fn read(file: &Path) -> Result<LockFile, String> {
     let text = match read_text(file, DATA_FILE) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(LockFile { form: FORM, ..LockFile::default() });
+            return Ok(LockFile { form: LOCK_FORMAT, ..LockFile::default() });
         }
         Err(error) => return Err(error.to_string()),
     };
@@ -226,12 +225,12 @@ fn read(file: &Path) -> Result<LockFile, String> {
     let invalid = |error: serde_json::Error| format!("not a lock file: {error}");
     // The version comes first, because a newer file may have another shape.
     match serde_json::from_str::<LockFormat>(&text).map_err(invalid)?.form {
-        FORM => serde_json::from_str(&text).map_err(invalid),
-        form if form > FORM => Err(format!(
-            "the lock file has format {form}, but this version only reads format {FORM}; use the \
+        LOCK_FORMAT => serde_json::from_str(&text).map_err(invalid),
+        form if form > LOCK_FORMAT => Err(format!(
+            "the lock file has format {form}, but this version only reads format {LOCK_FORMAT}; use the \
              newer Quartermaster that wrote it"
         )),
-        form => Err(format!("the lock file has format {form}, expected {FORM}")),
+        form => Err(format!("the lock file has format {form}, expected {LOCK_FORMAT}")),
     }
 }
 

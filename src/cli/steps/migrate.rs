@@ -1,14 +1,12 @@
-//! Reads the records of runs (`record.rs`) that have an earlier format. Each line is a JSON object, whose field `t`
-//! is its kind.
+//! Reads run records (`record.rs`) of earlier formats. Each line is a JSON object, whose field `t` is its kind.
 //!
-//! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while
-//! they are read. A line `format` separates them from the lines that this version adds.
+//! A record is append-only, so its old lines stay on the disk as they are and are converted while they are read. A line
+//! `format` separates them from the lines that this version adds.
 //!
 //! Records of HCL scenarios are undone like any other. Their variables and outputs are not needed for that.
 //!
-//! `sent` precedes a call, and `ok` or `failed` follows it; a failure is
-//! `clean` if it certainly had no effect. `undoing` starts the rollback, whose lines have the `index` of the
-//! call among those that undo one step.
+//! `sent` precedes a call, and `ok` or `failed` follows it; a failure is `clean` if it certainly had no effect.
+//! `undoing` starts the undo, whose lines have the `index` of the call among those that undo one step.
 
 use std::path::Path;
 
@@ -61,30 +59,30 @@ pub(crate) fn line(format: u64, mut line: Members) -> Option<Members> {
         }
         "sent" => {
             line.remove("undo");
-            or_default(&mut line, "at_ms", 0_u64);
+            insert_default(&mut line, "at_ms", 0_u64);
         }
         "ok" => {
-            or_default(&mut line, "ms", 0_u64);
+            insert_default(&mut line, "ms", 0_u64);
             if let Some(outputs) = line.get_mut("outputs") {
-                lose_masked(outputs);
+                mark_masked_as_lost(outputs);
             }
-            list_undo(&mut line);
+            make_undo_a_list(&mut line);
         }
         "failed" => {
             rename(&mut line, "nothing_done", "clean");
-            or_default(&mut line, "clean", false);
-            or_default(&mut line, "error", "");
-            list_undo(&mut line);
+            insert_default(&mut line, "clean", false);
+            insert_default(&mut line, "error", "");
+            make_undo_a_list(&mut line);
         }
-        "undoing" => or_default(&mut line, "why", ""),
+        "undoing" => insert_default(&mut line, "why", ""),
         "undo_sent" => rename(&mut line, "call", "index"),
         "undone" => {
             rename(&mut line, "call", "index");
-            or_default(&mut line, "index", 0_u64);
+            insert_default(&mut line, "index", 0_u64);
         }
         "undo_failed" => {
             rename(&mut line, "call", "index");
-            or_default(&mut line, "error", "");
+            insert_default(&mut line, "error", "");
         }
         _ => {}
     }
@@ -98,12 +96,12 @@ fn rename(line: &mut Members, old: &str, new: &str) {
     }
 }
 
-fn or_default(line: &mut Members, name: &str, value: impl Into<Value>) {
+fn insert_default(line: &mut Members, name: &str, value: impl Into<Value>) {
     line.entry(name.to_owned()).or_insert_with(|| value.into());
 }
 
 /// Makes `undo` a list. Format 1 has a list only for several calls, and no field for none.
-fn list_undo(line: &mut Members) {
+fn make_undo_a_list(line: &mut Members) {
     let calls = match line.remove("undo") {
         None | Some(Value::Null) => Vec::new(),
         Some(Value::List(calls)) => calls,
@@ -114,7 +112,7 @@ fn list_undo(line: &mut Members) {
 
 /// Marks a value as lost if a part of it was masked, so that the mask is never used in place of the secret.
 /// `SEALED` holds an encrypted value, and null there reads as one that can't be decrypted.
-fn lose_masked(value: &mut Value) {
+fn mark_masked_as_lost(value: &mut Value) {
     if value.to_json().contains(MASKED) {
         *value = Value::object([(SEALED, Value::Null)]);
     }

@@ -39,7 +39,7 @@ use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::sample::{refuse_unknown_values, sample};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::undo;
-use crate::cli::check::steps::{PlannedStep, PlannedSteps, complain, plan};
+use crate::cli::check::steps::{PlannedStep, PlannedSteps, plan, report_step_errors};
 use crate::cli::check::{Style, render};
 use crate::cli::provider::explained;
 use crate::config::loading::load_steps;
@@ -234,7 +234,7 @@ async fn apply(args: &ApplyArgs, sample: Members, secrets: RunSecrets) -> Result
         let session = StepsSession::new(&providers, schemas, record, ledger, output);
         let outcome = session.context(&interrupts.first).run(&specs, sample).await;
         // There is no outcome if the steps have stopped because the record could not be written.
-        let outcome = session.unless_broken(outcome)?;
+        let outcome = session.result_or_write_error(outcome)?;
         finish_run(&session, outcome, args, &interrupts).await
     };
 
@@ -276,9 +276,7 @@ async fn finish_run(
 /// SIGINT and SIGTERM. The first signal stops a run, and the second one stops the undo that follows.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Interrupts {
-    /// Cancelled by the first signal.
     pub first: CancellationToken,
-    /// Cancelled by the next one.
     pub second: CancellationToken,
 }
 
@@ -355,7 +353,7 @@ async fn validate(
             let message = format!("{} (reported by the provider `{provider}`)", diagnostic.message);
             if diagnostic.severity == DiagnosticSeverity::Error {
                 let complaint = ValidationError { path: diagnostic.path, message };
-                complain(step.config, "attrs", vec![complaint], faults);
+                report_step_errors(step.config, "attrs", vec![complaint], faults);
             } else {
                 faults.warning(&format!("{}.attrs", step.config.path), message, "");
             }

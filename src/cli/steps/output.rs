@@ -34,7 +34,7 @@ pub(crate) fn to_text(steps: &[PlannedStep<'_>]) -> String {
 
         let width = step.attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default();
         for (name, value) in &step.attrs {
-            let (_, value) = shown(step, name, value);
+            let (_, value) = displayed_attribute(step, name, value);
             let _ = writeln!(out, "   {name:width$} = {}", value.to_json());
         }
 
@@ -52,7 +52,10 @@ pub(crate) fn to_text(steps: &[PlannedStep<'_>]) -> String {
 /// The steps as one JSON object.
 pub(crate) fn to_json(steps: &[PlannedStep<'_>]) -> String {
     let steps = steps.iter().map(|step| {
-        let attrs = step.attrs.iter().map(|(name, value)| (name, Value::object([shown(step, name, value)])));
+        let attrs = step
+            .attrs
+            .iter()
+            .map(|(name, value)| (name, Value::object([displayed_attribute(step, name, value)])));
         Value::object([
             ("step", step.config.name.as_str().into()),
             ("provider", step.config.provider.as_str().into()),
@@ -66,7 +69,7 @@ pub(crate) fn to_json(steps: &[PlannedStep<'_>]) -> String {
 
 /// What the plan shows for an attribute, with its label in JSON: a mask, the value, or the expression if the
 /// value isn't known yet.
-fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static str, Value) {
+fn displayed_attribute(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static str, Value) {
     match value {
         _ if step.action.attrs.get(name).is_some_and(|attr| attr.sensitive) => ("sensitive", "***".into()),
         PartialValue::Known(value) => ("value", value.clone()),
@@ -76,7 +79,7 @@ fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static 
 
 #[derive(Debug)]
 pub(super) enum RunEvent<'e> {
-    /// A record was written. `json` is its line with secrets masked.
+    /// An entry was written to the run record. `json` is its line with secrets masked.
     Recorded {
         record: &'e LedgerRecord,
         json: &'e str,
@@ -87,10 +90,8 @@ pub(super) enum RunEvent<'e> {
     },
     /// A call has failed. Its record follows, unless the outcome is unknown.
     CallFailed(&'e CallError),
-    /// A step has no undo.
-    Permanent(&'e StepEntry),
-    /// A step was not undone.
-    Left(&'e UnresolvedStep),
+    NoUndoAction(&'e StepEntry),
+    Unresolved(&'e UnresolvedStep),
     /// An undo has nothing to do, for this reason.
     NothingToUndo(&'e str),
     /// The run or the undo has ended. `json` is the last line of the record.
@@ -118,13 +119,13 @@ impl RunOutput {
             }
             RunEvent::Progress { step, progress } => self.progress(step, progress),
             RunEvent::CallFailed(error) => say(&format!("{}\n", self.secrets.mask(&explained(error)))),
-            RunEvent::Permanent(StepEntry { step, provider, .. }) => {
+            RunEvent::NoUndoAction(StepEntry { step, provider, .. }) => {
                 let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
                 let text =
                     format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
                 self.note("permanent", members, &text);
             }
-            RunEvent::Left(left) => {
+            RunEvent::Unresolved(left) => {
                 let text = left.to_string();
                 self.note("left", vec![("what", text.as_str().into())], &format!("left: {text}"));
             }
@@ -135,9 +136,9 @@ impl RunOutput {
     }
 
     /// Shows the steps that can't be undone, because their providers returned no undo.
-    pub(crate) fn show_permanent(&self, ledger: &Ledger) {
+    pub(crate) fn show_steps_without_undo(&self, ledger: &Ledger) {
         for entry in ledger.permanent() {
-            self.show(RunEvent::Permanent(entry));
+            self.show(RunEvent::NoUndoAction(entry));
         }
     }
 

@@ -41,8 +41,7 @@ const MAX_BYTES: u64 = 1 << 30;
 const MAX_LISTED: usize = 10;
 /// An object with only this field is an encrypted value.
 pub(crate) const SEALED: &str = "x_sealed";
-/// The fields of a record that may contain secrets.
-const VALUES: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
+const FIELDS_WITH_SECRETS: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
 // limit: the record of a run: {} levels
 const MAX_DEPTH: usize = 140;
 const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: MAX_DEPTH, max_items: 16_000_000 };
@@ -70,14 +69,14 @@ pub(crate) enum RecordError {
         "the run record {} is damaged in {}, so no step is undone: restore the file from a backup or repair \
             it (docs/providers/steps.md)",
         path.display(),
-        listed(lines)
+        line_numbers(lines)
     )]
     Unreadable { path: PathBuf, lines: Vec<usize> },
     #[error("the encryption key {} for run records cannot be used", path.display())]
     Key { path: PathBuf, source: io::Error },
 }
 
-fn listed(lines: &[usize]) -> String {
+fn line_numbers(lines: &[usize]) -> String {
     let numbers: Vec<String> = lines.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let more = if lines.len() > MAX_LISTED { ", …" } else { "" };
     format!("{} {}{more}", if lines.len() == 1 { "line" } else { "lines" }, numbers.join(", "))
@@ -199,7 +198,7 @@ impl OpenedRecord {
                 continue;
             }
 
-            let line = members(line).unwrap_or_default();
+            let line = parse_object(line).unwrap_or_default();
             if line.get("t").and_then(Value::as_str) == Some("format") {
                 format = checked_format(&line, &path)?.ok_or_else(|| RecordError::Invalid(path.clone()))?;
                 continue;
@@ -277,7 +276,7 @@ impl RunRecord {
     fn first_line(&self, header: &RunHeader) -> String {
         let began = LedgerRecord::Began { run: header.run.clone(), scope: None };
         let header = serde_json::to_string(header).unwrap_or_default();
-        let more = joined(&[&format_member(), &header]);
+        let more = join_objects(&[&format_json(), &header]);
         self.line(&began, &more, SecretHandling::Encrypt)
     }
 
@@ -310,7 +309,7 @@ impl RunRecord {
         text.truncate(end + 1);
 
         let mut lines = text.split_inclusive(|byte| *byte == b'\n');
-        let first = lines.next().and_then(members).ok_or_else(invalid)?;
+        let first = lines.next().and_then(parse_object).ok_or_else(invalid)?;
         let format = checked_format(&first, path)?.unwrap_or_else(|| migrate::format_of(&first));
         let run = first.get("run").and_then(Value::as_str).ok_or_else(invalid)?.to_owned();
         let ledger = Ledger::of(&[LedgerRecord::Began { run: run.clone(), scope: None }]);
@@ -324,13 +323,17 @@ impl RunRecord {
         let format = opened.apply_lines(lines, format)?;
 
         // Every line was understood, so the file may be changed now.
-        let whole = u64::try_from(text.len()).unwrap_or(u64::MAX);
-        file.set_len(whole).map_err(fail("written"))?;
-        file.seek(SeekFrom::Start(whole)).map_err(fail("written"))?;
+        let complete_length = u64::try_from(text.len()).unwrap_or(u64::MAX);
+        file.set_len(complete_length).map_err(fail("written"))?;
+        file.seek(SeekFrom::Start(complete_length)).map_err(fail("written"))?;
         opened.record.file = Some(file);
 
         if format < FORMAT {
-            opened.record.append(&joined(&["{\"t\":\"format\"}", &format_member(), &now()]))?;
+            opened.record.append(&join_objects(&[
+                "{\"t\":\"format\"}",
+                &format_json(),
+                &timestamp_json(),
+            ]))?;
         }
         Ok(Some(opened))
     }
@@ -345,7 +348,7 @@ impl RunRecord {
         let why = why.map(|why| ("why", why.into()));
         let line: Value = [("status", status.into())].into_iter().chain(why).collect();
 
-        let line = joined(&["{\"t\":\"end\"}", &line.to_json(), &now()]);
+        let line = join_objects(&["{\"t\":\"end\"}", &line.to_json(), &timestamp_json()]);
         self.append(&line)?;
         Ok(line)
     }
@@ -364,23 +367,23 @@ impl RunRecord {
     /// The record as one JSON object, with the fields of the JSON object `more` added.
     fn line(&self, record: &LedgerRecord, more: &str, handling: SecretHandling) -> String {
         let (public, values) = record.split();
-        let values = values.and_then(|values| members(values.as_bytes()));
-        let values = values.map_or_default(|values| self.cover_each(&values, handling).to_json());
-        joined(&[&public, &values, more, &now()])
+        let values = values.and_then(|values| parse_object(values.as_bytes()));
+        let values = values.map_or_default(|values| self.protect_fields(&values, handling).to_json());
+        join_objects(&[&public, &values, more, &timestamp_json()])
     }
 
-    /// Like [`Self::cover`] for each field. The names stay readable.
-    fn cover_each(&self, members: &Members, handling: SecretHandling) -> Value {
-        members.iter().map(|(name, part)| (name.clone(), self.cover(part, handling))).collect()
+    /// Like [`Self::protect`] for each field. The names stay readable.
+    fn protect_fields(&self, members: &Members, handling: SecretHandling) -> Value {
+        members.iter().map(|(name, part)| (name.clone(), self.protect(part, handling))).collect()
     }
 
     /// Encrypts or masks the parts of a value that contain secrets.
-    fn cover(&self, value: &Value, handling: SecretHandling) -> Value {
+    fn protect(&self, value: &Value, handling: SecretHandling) -> Value {
         match value {
-            Value::List(items) => items.iter().map(|item| self.cover(item, handling)).collect(),
+            Value::List(items) => items.iter().map(|item| self.protect(item, handling)).collect(),
             // If a name contains a secret, the whole object is encrypted.
             Value::Object(members) if members.keys().all(|name| self.secrets.mask(name) == *name) => {
-                self.cover_each(members, handling)
+                self.protect_fields(members, handling)
             }
             part => {
                 let masked = self.secrets.mask_value(part);
@@ -401,8 +404,8 @@ impl RunRecord {
     /// Reads a line. Values that can't be decrypted are left out, so that the record says that they are lost.
     fn read(&self, line: Members) -> Option<LedgerRecord> {
         let (values, public): (Members, Members) =
-            line.into_iter().partition(|(name, _)| VALUES.contains(&name.as_str()));
-        let values = values.into_iter().filter_map(|(name, value)| Some((name, self.uncover(&value)?)));
+            line.into_iter().partition(|(name, _)| FIELDS_WITH_SECRETS.contains(&name.as_str()));
+        let values = values.into_iter().filter_map(|(name, value)| Some((name, self.decrypt_parts(&value)?)));
         let values = Value::Object(values.collect());
 
         let record =
@@ -416,16 +419,16 @@ impl RunRecord {
     }
 
     /// Decrypts all encrypted parts of a value. Returns `None` if one of them is lost.
-    fn uncover(&self, value: &Value) -> Option<Value> {
+    fn decrypt_parts(&self, value: &Value) -> Option<Value> {
         match value {
-            Value::List(items) => items.iter().map(|item| self.uncover(item)).collect(),
+            Value::List(items) => items.iter().map(|item| self.decrypt_parts(item)).collect(),
             Value::Object(members) => {
                 if members.len() == 1
                     && let Some(sealed) = members.get(SEALED)
                 {
                     return self.decrypt(sealed);
                 }
-                let each = members.iter().map(|(name, part)| Some((name.clone(), self.uncover(part)?)));
+                let each = members.iter().map(|(name, part)| Some((name.clone(), self.decrypt_parts(part)?)));
                 each.collect::<Option<Members>>().map(Value::Object)
             }
             plain => Some(plain.clone()),
@@ -443,8 +446,7 @@ impl RunRecord {
     }
 }
 
-/// Parses a line as a JSON object.
-fn members(line: &[u8]) -> Option<Members> {
+fn parse_object(line: &[u8]) -> Option<Members> {
     match Value::from_json(std::str::from_utf8(line).ok()?, &LIMITS) {
         Ok(Value::Object(members)) => Some(members),
         _ => None,
@@ -461,19 +463,18 @@ fn checked_format(line: &Members, path: &Path) -> Result<Option<u64>, RecordErro
     }
 }
 
-fn format_member() -> String {
+fn format_json() -> String {
     format!("{{\"format\":{FORMAT}}}")
 }
 
 /// Joins the texts of JSON objects into one object, and keeps the order of their fields.
-fn joined(objects: &[&str]) -> String {
+fn join_objects(objects: &[&str]) -> String {
     let members = objects.iter().filter_map(|object| object.strip_prefix('{')?.strip_suffix('}'));
     let members: Vec<&str> = members.filter(|members| !members.is_empty()).collect();
     format!("{{{}}}", members.join(","))
 }
 
-/// The current time as a JSON object.
-fn now() -> String {
+fn timestamp_json() -> String {
     format!("{{\"at\":\"{}\"}}", rfc3339(quartermaster_common::clock::now().seconds()))
 }
 

@@ -22,7 +22,7 @@ use crate::environment::system_context;
 /// Returns the values as far as they are given, and the secrets among them. Call it outside of an async runtime.
 pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
     let mut sample = match &args.identity {
-        Some(name) => of_real_server(args, name)?,
+        Some(name) => values_of_real_server(args, name)?,
         None => Members::new(),
     };
     if let Some(file) = &args.server {
@@ -30,7 +30,7 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
         // Steps refer to these directly, and not as fields of `server`.
         sample.extend(input.remove_entry("machine"));
         sample.extend(input.remove("row").map_or_default(roots_of_row));
-        sample.insert("server".to_owned(), server(input, file)?);
+        sample.insert("server".to_owned(), server_value(input, file)?);
     }
     if let Some(file) = &args.helper {
         sample.insert("helper".to_owned(), read(file)?.into());
@@ -41,8 +41,8 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
     Ok((sample, secrets))
 }
 
-/// What the server last reported to a running instance, and what the rules make of that now.
-fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
+/// What the server last reported to a running instance, and the configuration that the rules now produce for it.
+fn values_of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
     let name = Identity::parse(name).map_err(|error| StepsError::Usage(format!("--identity: {error}")))?;
     let failed =
         |why: String| StepsError::Input(format!("cannot get the step inputs for the server {name}: {why}"));
@@ -65,12 +65,12 @@ fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
         return Err(StepsError::Faults);
     }
     if let Some(rules) = rules {
-        sample.extend(actix_rt::System::new().block_on(of_rules(&rules, &input)).map_err(failed)?);
+        sample.extend(actix_rt::System::new().block_on(values_from_rules(&rules, &input)).map_err(failed)?);
     }
     Ok(sample)
 }
 
-async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String> {
+async fn values_from_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String> {
     let reply = rules.reply_for(input).await.map_err(|error| chain(&error))?;
     if reply.defer || reply.shutdown {
         return Err(
@@ -86,18 +86,18 @@ async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String>
 
 fn read(file: &Path) -> Result<Members, StepsError> {
     let text = read_text(file, DATA_FILE).map_err(|source| StepsError::Read(file.to_owned(), source))?;
-    object(&text, file)
+    parse_object(&text, file)
 }
 
-fn object(text: &str, file: &Path) -> Result<Members, StepsError> {
+fn parse_object(text: &str, file: &Path) -> Result<Members, StepsError> {
     json_object(text).map_err(|why| StepsError::Json { file: file.to_owned(), why })
 }
 
 /// Converts the input of a helper to the values of `server`. The inventory is JSON in a string there; `facts`
 /// and `version` are parts of it, but can also be given directly.
-fn server(mut input: Members, file: &Path) -> Result<Value, StepsError> {
+fn server_value(mut input: Members, file: &Path) -> Result<Value, StepsError> {
     if let Some(Value::String(text)) = input.get("inventory") {
-        let inventory = object(text, file)?;
+        let inventory = parse_object(text, file)?;
         for name in ["facts", "version"] {
             let value = inventory.get(name).cloned().unwrap_or_default();
             input.entry(name.to_owned()).or_insert(value);

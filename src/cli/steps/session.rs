@@ -35,8 +35,7 @@ use crate::daemon::trace::TraceFile;
 
 /// Maximum number of attempts to undo a step.
 const UNDO_TRIES: u32 = 3;
-/// How often the progress of a step is shown.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Only the owner of a [`StepLog`] may write to it. The steps run as this owner.
 const STEPS_OWNER: u64 = 0;
 /// Giving the log to this owner stops the steps.
@@ -131,8 +130,7 @@ pub(super) struct StepsSession {
     schemas: Arc<Schemas>,
     record: Arc<RunRecord>,
     log: StepLog,
-    /// Why the record can't be written any more.
-    broken: Arc<Mutex<Option<RecordError>>>,
+    write_error: Arc<Mutex<Option<RecordError>>>,
     output: RunOutput,
 }
 
@@ -149,7 +147,7 @@ impl StepsSession {
             schemas: Arc::new(schemas),
             record: Arc::new(record),
             log: StepLog::of(ledger),
-            broken: Arc::default(),
+            write_error: Arc::default(),
             output,
         }
     }
@@ -181,23 +179,23 @@ impl StepsSession {
 
     /// Appends an entry to the run's file, after learning the secrets in it.
     fn write(&self, record: &LedgerRecord) {
-        self.log.look(|ledger| self.find_secrets(record, ledger));
+        self.log.look(|ledger| self.learn_secrets(record, ledger));
         if let Err(error) = self.record.write(record) {
-            *self.broken.lock() = Some(error);
+            *self.write_error.lock() = Some(error);
             self.log.give_to(NO_OWNER);
         }
     }
 
-    /// Returns the result of the steps. They have none if they lost their log; then returns why the record
-    /// could not be written.
-    pub(crate) fn unless_broken<T>(&self, result: Option<T>) -> Result<T, RecordError> {
-        let broken = self.broken.lock().take();
+    /// The steps only end without a result if they lost their log. The error then says why the record could not be
+    /// written.
+    pub(crate) fn result_or_write_error<T>(&self, result: Option<T>) -> Result<T, RecordError> {
+        let write_error = self.write_error.lock().take();
         let lost = || RecordError::Busy(self.record.path.clone());
-        result.ok_or_else(|| broken.unwrap_or_else(lost))
+        result.ok_or_else(|| write_error.unwrap_or_else(lost))
     }
 
     /// Masks the values in a record that a provider's schema declares as sensitive.
-    fn find_secrets(&self, record: &LedgerRecord, ledger: &Ledger) {
+    fn learn_secrets(&self, record: &LedgerRecord, ledger: &Ledger) {
         let Some(entry) = record.step().and_then(|step| ledger.entry(step)) else { return };
         let Some(schema) = self.schemas.get(&entry.provider) else { return };
 
@@ -228,12 +226,11 @@ impl StepsSession {
 
     /// Undoes all steps and shows what remains.
     pub(super) async fn undo(&self, why: &str, stop: &CancellationToken) -> Result<UndoResult, RecordError> {
-        let result = self.unless_broken(self.context(stop).undo(why, UNDO_TRIES).await)?;
+        let result = self.result_or_write_error(self.context(stop).undo(why, UNDO_TRIES).await)?;
 
-        // Permanent steps have no undo. Those that are left have one that failed, or an unknown outcome.
-        self.log.look(|ledger| self.output.show_permanent(ledger));
+        self.log.look(|ledger| self.output.show_steps_without_undo(ledger));
         for step in &result.left {
-            self.output.show(RunEvent::Left(step));
+            self.output.show(RunEvent::Unresolved(step));
         }
         Ok(result)
     }
@@ -242,7 +239,7 @@ impl StepsSession {
     pub(crate) fn show_unknown(&self) {
         let unresolved = self.log.look(Ledger::left);
         for step in unresolved.iter().filter(|step| step.asks_operator()) {
-            self.output.show(RunEvent::Left(step));
+            self.output.show(RunEvent::Unresolved(step));
         }
     }
 
@@ -279,7 +276,7 @@ impl StepPort for CancellablePort {
 
         Box::pin(async move {
             // Progress is shown at each tick, and once more when the call ends.
-            let mut ticks = tokio::time::interval(PROGRESS_EVERY);
+            let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
             loop {
                 let answer = tokio::select! {
                     answer = &mut answer => Some(answer),

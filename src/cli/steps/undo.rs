@@ -1,10 +1,10 @@
 //! Undoes a run of `apply` from its record.
 //!
-//! The record has the calls that undo each step. The file of the run is read again for the settings of the
-//! providers. A step is *left* while it isn't undone; progress is recorded, so the command can be repeated.
+//! The record has the calls that undo each step. The run's YAML file is read again for the settings of the providers.
+//! Progress is recorded, so the command can be repeated until all steps are undone.
 //!
-//! Unless the operator accepts the changes, nothing is undone if a provider's schema differs from the
-//! recorded one, because an undo could then do something else.
+//! Unless the operator accepts the changes, nothing is undone if a provider's schema differs from the recorded one,
+//! because an undo could then do something else.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -34,8 +34,6 @@ pub(super) async fn undo(args: &UndoArgs) -> Result<Exit, StepsError> {
         output.show(RunEvent::NothingToUndo("no step has run: nothing to undo"));
         return Ok(Exit::Success);
     };
-    // The operator has checked the calls that were sent without a recorded result. Such steps now count as
-    // not executed, and such undo calls are sent again.
     if args.decided {
         opened.decide()?;
     }
@@ -44,7 +42,7 @@ pub(super) async fn undo(args: &UndoArgs) -> Result<Exit, StepsError> {
     let left = ledger.left();
     if left.is_empty() {
         // Steps for which the provider returned no undo stay in effect, but don't count as left.
-        output.show_permanent(&ledger);
+        output.show_steps_without_undo(&ledger);
         output.show(RunEvent::NothingToUndo("nothing left to undo"));
         return Ok(Exit::Success);
     }

@@ -36,22 +36,22 @@ pub(crate) async fn describe(
         .ask(Call::Describe, timeout)
         .await
         .map_err(|error| CaseOutcome::StopsOrchard(error.to_string()))?;
-    let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
+    let read = body.describe().map_err(|error| outcome_of_bad_schema(&error, error.to_string()))?;
     process.check_lines()?;
 
     let differences = probed.map_or_default(|probed| probed.schema.differences(&read.value));
-    let mut odd: Vec<String> =
+    let mut deviations: Vec<String> =
         differences.iter().map(|what| format!("differs from the output of `schema`: {what}")).collect();
-    odd.extend_from_slice(process.remarks());
-    Ok((Arc::new(read.value), tolerated(&read.warnings, odd)))
+    deviations.extend_from_slice(process.remarks());
+    Ok((Arc::new(read.value), outcome_of_deviations(&read.warnings, deviations)))
 }
 
 /// The outcome for an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect Orchard.
-pub(crate) fn refused(error: &ProviderError, why: String) -> CaseOutcome {
+pub(crate) fn outcome_of_bad_schema(error: &ProviderError, why: String) -> CaseOutcome {
     let is_bad_schema = error.host_code() == Some(HostCode::BadSchema);
-    let only_ours =
+    let is_only_in_extensions =
         is_bad_schema && error.detail.as_ref().is_some_and(|faults| faults.lines().all(is_in_extension));
-    if only_ours { CaseOutcome::Violation(why) } else { CaseOutcome::StopsOrchard(why) }
+    if is_only_in_extensions { CaseOutcome::Violation(why) } else { CaseOutcome::StopsOrchard(why) }
 }
 
 /// Reads a `SchemaFault`, which a [`ProviderError`] keeps only as a line of its detail: the dotted path of a field, a
@@ -62,7 +62,7 @@ fn is_in_extension(fault: &str) -> bool {
 }
 
 /// The outcome for what this host tolerates: warnings and other remarks.
-pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> CaseOutcome {
+pub(crate) fn outcome_of_deviations(warnings: &[Warning], remarks: Vec<String>) -> CaseOutcome {
     let mut all: Vec<String> = Vec::new();
     for text in warnings.iter().map(ToString::to_string).chain(remarks) {
         if !all.contains(&text) {
@@ -76,7 +76,7 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> CaseOutco
 /// Runs all cases from `configure` on. If the provider can't be configured, the others are left out.
 pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     let expected = "accepts its configuration";
-    if let Err(error) = setup.ready().await {
+    if let Err(error) = setup.start_configured().await {
         report.add("configure", expected, Err(CaseOutcome::StopsOrchard(error.to_string())));
         return;
     }
@@ -89,17 +89,25 @@ pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     report.add("not configured", "refuses actions before it is configured", unconfigured(setup).await);
 
     let expected = "reads a request sent in pieces, and two requests sent at once";
-    report.add("pieces", expected, pieces(setup).await);
-    report.add("large request", "reads a request of 1 MiB", text(setup, &"a".repeat(1024 * 1024)).await);
+    report.add("pieces", expected, split_and_joined_requests(setup).await);
+    report.add(
+        "large request",
+        "reads a request of 1 MiB",
+        string_attribute(setup, &"a".repeat(1024 * 1024)).await,
+    );
     report.add("large id", "returns the id of the request unchanged", large_id(setup).await);
-    report.add("more members", "ignores unknown fields", more_members(setup).await);
+    report.add("more members", "ignores unknown fields", unknown_fields(setup).await);
     report.add("undo request", "accepts the field `undo` in a request", undo_request(setup).await);
     let separators = "a\u{2028}b\u{2029}c\u{85}d\u{c}e\u{1f600}\"\\\n";
-    report.add("text", "accepts Unicode line separators in strings", text(setup, separators).await);
+    report.add(
+        "text",
+        "accepts Unicode line separators in strings",
+        string_attribute(setup, separators).await,
+    );
 
     for (action, attrs) in &setup.tries {
         let expected = "executes the action, returns the declared outputs, and undoes it";
-        report.add("try", expected, attempt(setup, action, attrs).await);
+        report.add("try", expected, try_action(setup, action, attrs).await);
     }
 
     report.add("shutdown", "responds, and exits with status 0 within 5 seconds", shutdown(setup).await);
@@ -111,7 +119,7 @@ pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     run_extensions(setup, report).await;
 }
 
-/// A call that every provider refuses, so that nothing is changed.
+/// Every provider refuses this call, so it changes nothing.
 fn harmless_call() -> Call {
     execute(NO_SUCH_ACTION, Members::new())
 }
@@ -125,7 +133,7 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, outcome:
     let answer = process.ask(harmless_call(), setup.timeout).await;
     let answer = answer.map_err(|error| format!("the next request failed: {error}"))?;
 
-    if let Some(id) = process.surplus().first() {
+    if let Some(id) = process.unrequested_ids().first() {
         return Err(CaseOutcome::StopsOrchard(format!(
             "the provider answered request {id}, which was never sent"
         )));
@@ -168,7 +176,7 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
         return Ok(CaseOutcome::Good);
     }
 
-    let mut process = setup.described().await?;
+    let mut process = setup.start_described().await?;
     let (id, frame) = raw_request(&mut process, "configure", "{}");
     let body = process.exchange(&[&frame], id, setup.timeout).await.map_err(|error| error.to_string());
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
@@ -181,7 +189,7 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
 }
 
 async fn unknown_method(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let (id, frame) = raw_request(&mut process, "x/no_such_method", "{}");
     let body = process.exchange(&[&frame], id, setup.timeout).await?;
     let outcome = judge_error_code(body, &ErrorCode::UnknownMethod)?;
@@ -189,14 +197,14 @@ async fn unknown_method(setup: &CheckSetup) -> CaseResult {
 }
 
 async fn unknown_action(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let body = process.ask(harmless_call(), setup.timeout).await?;
     let outcome = judge_error_code(body, &ErrorCode::UnknownAction)?;
     still_answers(setup, &mut process, outcome).await
 }
 
 async fn unconfigured(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.described().await?;
+    let mut process = setup.start_described().await?;
     match process.ask(harmless_call(), setup.timeout).await? {
         Body::Error(_) => Ok(CaseOutcome::Good),
         Body::Result(_) => {
@@ -206,8 +214,8 @@ async fn unconfigured(setup: &CheckSetup) -> CaseResult {
 }
 
 /// Sends a request byte by byte, and then two in one write if the provider takes concurrent calls.
-async fn pieces(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+async fn split_and_joined_requests(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.start_configured().await?;
     let (id, frame) = process.frame(harmless_call())?;
     let bytes: Vec<&[u8]> = frame.chunks(1).collect();
     process.exchange(&bytes, id, setup.timeout).await?;
@@ -229,22 +237,22 @@ async fn pieces(setup: &CheckSetup) -> CaseResult {
 }
 
 /// Sends an attribute with this value.
-async fn text(setup: &CheckSetup, value: &str) -> CaseResult {
-    let mut process = setup.ready().await?;
+async fn string_attribute(setup: &CheckSetup, value: &str) -> CaseResult {
+    let mut process = setup.start_configured().await?;
     let attrs = Members::from([("x".to_owned(), Value::from(value))]);
     process.ask(execute(NO_SUCH_ACTION, attrs), setup.timeout).await?;
     still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn large_id(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     // 2^53 + 1, which a 64-bit float can't represent.
     let id = CallId(9_007_199_254_740_993);
     let frame = encode(&Request { id, call: harmless_call() }, &LIMITS).map_err(|error| error.to_string())?;
 
     match process.exchange(&[&frame], id, setup.timeout).await {
         Ok(_) => still_answers(setup, &mut process, CaseOutcome::Good).await,
-        Err(error) => match process.surplus().first() {
+        Err(error) => match process.unrequested_ids().first() {
             Some(other) => {
                 Err(CaseOutcome::Violation(format!("the provider answered request {id} with the id {other}")))
             }
@@ -253,8 +261,8 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     }
 }
 
-async fn more_members(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+async fn unknown_fields(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.start_configured().await?;
     let params = format!("{{\"action\":\"{NO_SUCH_ACTION}\",\"attrs\":{{}},\"x_later\":{{\"a\":[1]}}}}");
     let (id, frame) = raw_request(&mut process, "execute", &params);
     match process.exchange(&[&frame], id, setup.timeout).await? {
@@ -271,7 +279,7 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
         |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
 
     // Try without `undo` first, to tell whether that field is the cause of a refusal.
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.timeout).await?);
 
     let call = Execute { action: NO_SUCH_ACTION.to_owned(), undo: UndoRequest::Auto, ..Execute::default() };
@@ -286,7 +294,7 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
 
 /// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
 /// `Auto` a provider may leave the effect in place.
-async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
+async fn try_action(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
     let declared = setup
         .schema
         .actions
@@ -297,9 +305,9 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     })?;
     let attrs = declared.attrs.write(attrs);
 
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let mut warnings = Vec::new();
-    let mut odd = Vec::new();
+    let mut deviations = Vec::new();
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
         let body = process
@@ -327,7 +335,7 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
 
         let Some(undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
-                odd.push(
+                deviations.push(
                     "the schema declares that the action can be undone, but the provider returned no undo \
                     action"
                         .to_owned(),
@@ -339,7 +347,7 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
         execute_undo(setup, &mut process, undo).await?;
     }
 
-    Ok(tolerated(&warnings, odd))
+    Ok(outcome_of_deviations(&warnings, deviations))
 }
 
 /// Checks an undo that the provider has returned against its schema, and executes it.
@@ -352,19 +360,19 @@ async fn execute_undo(
         return Err(CaseOutcome::StopsOrchard(warning.to_string()));
     }
 
-    let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
-    let answer = process.ask(execute(&back, attrs), setup.timeout).await?;
+    let Invocation { action: undo_action, attrs } = setup.schema.write_undo(undo);
+    let answer = process.ask(execute(&undo_action, attrs), setup.timeout).await?;
     // `not_found` counts as undone, because nothing is left to remove.
     if let Err(error) = answer.execute()
         && !error.code.is_undone()
     {
-        return Err(CaseOutcome::Violation(format!("the undo action `{back}` failed: {error}")));
+        return Err(CaseOutcome::Violation(format!("the undo action `{undo_action}` failed: {error}")));
     }
     Ok(())
 }
 
 async fn shutdown(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     process.ask(Call::Shutdown, EXIT_TIMEOUT).await?.shutdown().map_err(|error| error.to_string())?;
 
     match process.end(EXIT_TIMEOUT).await? {
@@ -374,7 +382,7 @@ async fn shutdown(setup: &CheckSetup) -> CaseResult {
 }
 
 async fn end_of_input(setup: &CheckSetup) -> CaseResult {
-    setup.ready().await?.end(EXIT_TIMEOUT).await?;
+    setup.start_configured().await?.end(EXIT_TIMEOUT).await?;
     Ok(CaseOutcome::Good)
 }
 
@@ -400,12 +408,12 @@ async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
 }
 
 async fn in_flight(setup: &CheckSetup) -> CaseResult {
-    let many = setup.hello.as_ref().map_or(1, |hello| hello.max_in_flight);
-    let mut process = setup.ready().await?;
+    let max_in_flight = setup.hello.as_ref().map_or(1, |hello| hello.max_in_flight);
+    let mut process = setup.start_configured().await?;
 
     let mut ids = Vec::new();
     let mut frames = Vec::new();
-    for _ in 0..many {
+    for _ in 0..max_in_flight {
         let (id, frame) = process.frame(harmless_call())?;
         ids.push(id);
         frames.extend_from_slice(&frame);
@@ -417,19 +425,19 @@ async fn in_flight(setup: &CheckSetup) -> CaseResult {
         process
             .answer(id, deadline)
             .await
-            .map_err(|error| format!("with {many} concurrent calls: {error}"))?;
+            .map_err(|error| format!("with {max_in_flight} concurrent calls: {error}"))?;
     }
     still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn ping(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     process.ask(Call::Ping, setup.timeout).await?.ping().map_err(|error| error.to_string())?;
     still_answers(setup, &mut process, CaseOutcome::Good).await
 }
 
 async fn cancel(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let (id, frame) = process.frame(harmless_call())?;
     process.exchange(&[&frame], id, setup.timeout).await?;
 
@@ -440,7 +448,7 @@ async fn cancel(setup: &CheckSetup) -> CaseResult {
 }
 
 async fn lookup(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let key = "quartermaster-check/never".to_owned();
     let reply = process.ask(Call::Lookup { key }, setup.timeout).await?;
     match reply.lookup().map_err(|error| error.to_string())?.value {
@@ -452,7 +460,7 @@ async fn lookup(setup: &CheckSetup) -> CaseResult {
 }
 
 async fn validate(setup: &CheckSetup) -> CaseResult {
-    let mut process = setup.ready().await?;
+    let mut process = setup.start_configured().await?;
     let Some(action) = setup.schema.actions.keys().next() else { return Ok(CaseOutcome::Good) };
     let call = Validate { action: action.clone(), ..Validate::default() };
     process.ask(Call::Validate(call), setup.timeout).await?.validate().map_err(|error| error.to_string())?;
@@ -471,8 +479,9 @@ mod tests {
             let fault = SchemaFault { place: place.to_owned(), message: "not like a.x_b".to_owned() };
             ProviderError::from(SchemaError::Faults(vec![fault]))
         };
-        let stops =
-            |error: &ProviderError| matches!(refused(error, String::new()), CaseOutcome::StopsOrchard(_));
+        let stops = |error: &ProviderError| {
+            matches!(outcome_of_bad_schema(error, String::new()), CaseOutcome::StopsOrchard(_))
+        };
 
         assert!(!stops(&schema("actions.add.x_undo")));
         assert!(stops(&schema("actions.add.attrs")));

@@ -64,17 +64,15 @@ pub(super) struct CheckSetup {
 }
 
 impl CheckSetup {
-    /// Starts the provider and calls `describe`.
-    pub(super) async fn described(&self) -> Result<TestedProcess, ProcessError> {
+    pub(super) async fn start_described(&self) -> Result<TestedProcess, ProcessError> {
         let mut process = TestedProcess::start(&self.launch, &self.orphans).await?;
         let reply = process.ask(Call::Describe, self.timeout).await?;
         reply.describe().map_err(|error| ProcessError::Call { method: "describe", source: error.into() })?;
         Ok(process)
     }
 
-    /// Starts the provider and configures it.
-    pub(super) async fn ready(&self) -> Result<TestedProcess, ProcessError> {
-        let mut process = self.described().await?;
+    pub(super) async fn start_configured(&self) -> Result<TestedProcess, ProcessError> {
+        let mut process = self.start_described().await?;
         let config = self.schema.config.write(self.config.clone());
         let call = Call::Configure(Configure { config, host: self.hello.clone() });
         let body = process
@@ -159,8 +157,8 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
 
     let probed = probe(&settings, &orphans).await;
     let printed = match &probed {
-        Ok(probed) => Ok(cases::tolerated(&probed.warnings, Vec::new())),
-        Err(error) => Err(cases::refused(&error.error, explained(error))),
+        Ok(probed) => Ok(cases::outcome_of_deviations(&probed.warnings, Vec::new())),
+        Err(error) => Err(cases::outcome_of_bad_schema(&error.error, explained(error))),
     };
     report.add("schema", "prints its schema with the argument `schema`, and exits", printed);
 

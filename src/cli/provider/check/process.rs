@@ -22,8 +22,7 @@ use super::CaseOutcome;
 
 /// Limits of a frame, the same as those of a host by default.
 pub(crate) const LIMITS: Limits = Limits::PROVIDER;
-/// Size of a read from a pipe, in bytes.
-const CHUNK: usize = 64 * 1024;
+const READ_BYTES: usize = 64 * 1024;
 /// Number of bytes kept from the end of standard error.
 const STDERR_TAIL: usize = 2 * 1024;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,8 +31,7 @@ pub(crate) struct TestedProcess {
     leader: GroupLeader,
     stdin: Option<ChildStdin>,
     output: ProcessOutput,
-    /// The ID of the next request.
-    next: i64,
+    next_id: i64,
     /// While this exists, the process and its children are not cleaned up as orphans.
     _mark: RunMark,
 }
@@ -108,14 +106,14 @@ impl TestedProcess {
                 wrong_line: None,
                 last_stderr: Vec::new(),
             },
-            next: 1,
+            next_id: 1,
             _mark: mark,
         })
     }
 
     pub(crate) const fn next_id(&mut self) -> CallId {
-        let id = CallId(self.next);
-        self.next += 1;
+        let id = CallId(self.next_id);
+        self.next_id += 1;
         id
     }
 
@@ -182,8 +180,7 @@ impl TestedProcess {
         }
     }
 
-    /// The IDs of responses without a request.
-    pub(crate) fn surplus(&self) -> Vec<CallId> {
+    pub(crate) fn unrequested_ids(&self) -> Vec<CallId> {
         self.output.replies.keys().copied().collect()
     }
 
@@ -245,7 +242,6 @@ impl TestedProcess {
 }
 
 impl ProcessOutput {
-    /// True while an output is open.
     const fn is_open(&self) -> bool {
         self.stdout.is_some() || self.stderr.is_some()
     }
@@ -256,8 +252,8 @@ impl ProcessOutput {
             return Ok(false);
         }
 
-        let mut out = vec![0; CHUNK];
-        let mut err = vec![0; CHUNK];
+        let mut out = vec![0; READ_BYTES];
+        let mut err = vec![0; READ_BYTES];
         tokio::select! {
             read = read_some(&mut self.stdout, &mut out) => {
                 self.add_stdout(out.get(..read).unwrap_or_default())?;
