@@ -19,8 +19,8 @@ use super::sessions::{LoginSession, Permission, SecretDigest, Sessions};
 
 /// Random bytes in a session ID and in a CSRF token.
 const RANDOM_BYTES: usize = 32;
-/// Delay of the response to a wrong token. Correct tokens are never delayed, even if someone guesses tokens
-/// from the same address; the length of the tokens protects against guessing.
+/// Delay of the response to a wrong token. Correct tokens are never delayed, even if someone guesses tokens from the
+/// same address; the length of the tokens protects against guessing.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) enum Denied {
     /// No admin token is configured.
     ChangesDisabled,
     /// The token file can't be read; the reason is in the log.
-    Unusable,
+    TokenFileUnusable,
 }
 
 impl Denied {
@@ -52,7 +52,7 @@ impl Denied {
             Self::ChangesDisabled => {
                 "changes are disabled: no admin token is configured (`web.admin_token_file`)"
             }
-            Self::Unusable => {
+            Self::TokenFileUnusable => {
                 "this instance cannot use its web token file; see the instance's log for the reason"
             }
         }
@@ -67,7 +67,7 @@ impl Denied {
             Self::ReadOnly => "read_only",
             Self::ForeignForm => "foreign_form",
             Self::ChangesDisabled => "no_admin_token",
-            Self::Unusable => "token_unusable",
+            Self::TokenFileUnusable => "token_unusable",
         }
     }
 
@@ -76,7 +76,7 @@ impl Denied {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
             Self::ReadOnly | Self::ForeignForm | Self::ChangesDisabled => StatusCode::FORBIDDEN,
-            Self::Unusable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::TokenFileUnusable => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
@@ -163,8 +163,7 @@ impl AccessControl {
         self.settings.admin.is_some()
     }
 
-    /// True if any token is configured.
-    pub(super) const fn has_login(&self) -> bool {
+    pub(super) const fn has_any_token(&self) -> bool {
         self.has_admin() || self.settings.read.is_some()
     }
 
@@ -187,7 +186,7 @@ impl AccessControl {
     fn find_visitor(&self, request: &HttpRequest, extends_session: bool) -> Result<Visitor, Denied> {
         self.check_host(request)?;
 
-        let session = self.cookie_of(request).and_then(|id| self.find_session(id, extends_session));
+        let session = self.session_id_of(request).and_then(|id| self.find_session(id, extends_session));
         Ok(Visitor { session })
     }
 
@@ -198,17 +197,20 @@ impl AccessControl {
     }
 
     /// The visitor, if they may read.
-    pub(super) async fn reader(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
+    pub(super) async fn require_reader(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
         // With a valid token, the host name doesn't matter: a DNS rebinding attack doesn't know the token.
-        if self.has_login() && self.bearer(request).await?.is_some() {
+        if self.has_any_token() && self.bearer_permission(request).await?.is_some() {
             return Ok(Visitor::default());
         }
         self.require_read_access(self.visitor(request)?)
     }
 
-    /// Like [`AccessControl::reader`], but for event streams: doesn't extend the session.
-    pub(super) async fn watcher(&self, request: &HttpRequest) -> Result<(Visitor, StreamCredential), Denied> {
-        if let Some(token) = bearer_token(request).filter(|_| self.has_login()) {
+    /// Like [`AccessControl::require_reader`], but doesn't extend the session.
+    pub(super) async fn require_stream_reader(
+        &self,
+        request: &HttpRequest,
+    ) -> Result<(Visitor, StreamCredential), Denied> {
+        if let Some(token) = bearer_token(request).filter(|_| self.has_any_token()) {
             self.check_token(request, token).await?;
             return Ok((
                 Visitor::default(),
@@ -217,7 +219,7 @@ impl AccessControl {
         }
 
         let visitor = self.require_read_access(self.find_visitor(request, false)?)?;
-        let id = self.cookie_of(request).filter(|_| visitor.session.is_some());
+        let id = self.session_id_of(request).filter(|_| visitor.session.is_some());
         Ok((visitor, id.map_or(StreamCredential::Anonymous, |id| StreamCredential::Session(id.into()))))
     }
 
@@ -241,12 +243,16 @@ impl AccessControl {
     }
 
     /// The session that sent a form, if it may make changes.
-    pub(super) fn form(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
+    pub(super) fn require_admin_form(
+        &self,
+        request: &HttpRequest,
+        csrf: &str,
+    ) -> Result<LoginSession, Denied> {
         if !self.has_admin() {
             return Err(Denied::ChangesDisabled);
         }
 
-        let session = self.sender(request, csrf)?;
+        let session = self.form_session(request, csrf)?;
         match session.permission {
             Permission::Admin => Ok(session),
             Permission::Read => Err(Denied::ReadOnly),
@@ -254,19 +260,19 @@ impl AccessControl {
     }
 
     /// The session that sent a form, checked with its CSRF token.
-    fn sender(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
+    fn form_session(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
         let session = self.visitor(request)?.session.ok_or(Denied::NoToken)?;
         let is_valid = bool::from(session.csrf.as_bytes().ct_eq(csrf.as_bytes()));
         if is_valid && is_same_site_request(request) { Ok(session) } else { Err(Denied::ForeignForm) }
     }
 
     /// Checks that an API request has the admin token. Cookies are ignored.
-    pub(crate) async fn api_admin(&self, request: &HttpRequest) -> Result<(), Denied> {
+    pub(crate) async fn require_api_admin(&self, request: &HttpRequest) -> Result<(), Denied> {
         if !self.has_admin() {
             return Err(Denied::ChangesDisabled);
         }
 
-        match self.bearer(request).await? {
+        match self.bearer_permission(request).await? {
             Some(Permission::Admin) => Ok(()),
             Some(Permission::Read) => Err(Denied::ReadOnly),
             None => Err(Denied::NoToken),
@@ -286,12 +292,12 @@ impl AccessControl {
         }
         let permission = self.check_token(request, token).await?;
 
-        if let Some(previous_id) = self.cookie_of(request) {
+        if let Some(previous_id) = self.session_id_of(request) {
             self.sessions.lock().close(previous_id);
         }
 
-        let id = random_hex().ok_or(Denied::Unusable)?;
-        let csrf = random_hex().ok_or(Denied::Unusable)?;
+        let id = random_hex().ok_or(Denied::TokenFileUnusable)?;
+        let csrf = random_hex().ok_or(Denied::TokenFileUnusable)?;
         let cookie = self.set_cookie(&id, "");
         let presented = SecretDigest::of(token.trim().as_bytes());
         self.sessions.lock().open(&id, csrf, who, permission, presented, Instant::now());
@@ -302,8 +308,8 @@ impl AccessControl {
 
     /// Ends the session. Returns the `Set-Cookie` header that deletes the cookie.
     pub(super) fn logout(&self, request: &HttpRequest, csrf: &str) -> Result<String, Denied> {
-        let session = self.sender(request, csrf)?;
-        if let Some(id) = self.cookie_of(request) {
+        let session = self.form_session(request, csrf)?;
+        if let Some(id) = self.session_id_of(request) {
             self.sessions.lock().close(id);
         }
 
@@ -312,7 +318,7 @@ impl AccessControl {
     }
 
     /// The permission granted by the bearer token, if the request has one.
-    async fn bearer(&self, request: &HttpRequest) -> Result<Option<Permission>, Denied> {
+    async fn bearer_permission(&self, request: &HttpRequest) -> Result<Option<Permission>, Denied> {
         match bearer_token(request) {
             Some(token) => self.check_token(request, token).await.map(Some),
             None => Ok(None),
@@ -321,7 +327,7 @@ impl AccessControl {
 
     /// The permission granted by this token.
     async fn check_token(&self, request: &HttpRequest, token: &str) -> Result<Permission, Denied> {
-        if !self.has_login() {
+        if !self.has_any_token() {
             return Err(Denied::ChangesDisabled);
         }
 
@@ -336,7 +342,7 @@ impl AccessControl {
             return Ok(if is_admin { Permission::Admin } else { Permission::Read });
         }
         if admin.is_none() && read.is_none() {
-            return Err(Denied::Unusable);
+            return Err(Denied::TokenFileUnusable);
         }
 
         tracing::warn!(component = "web", address = %address(request), "Rejected a wrong token");
@@ -361,12 +367,11 @@ impl AccessControl {
         }
     }
 
-    /// The session ID in the request's cookie.
-    fn cookie_of<'a>(&self, request: &'a HttpRequest) -> Option<&'a str> {
+    fn session_id_of<'a>(&self, request: &'a HttpRequest) -> Option<&'a str> {
         let cookies = header(request, COOKIE)?.split(';').filter_map(|pair| pair.trim().split_once('='));
-        let mut ours =
+        let mut session_cookies =
             cookies.filter(|(name, value)| *name == self.cookie_name && value.len() == RANDOM_BYTES * 2);
-        ours.next().map(|(_, value)| value)
+        session_cookies.next().map(|(_, value)| value)
     }
 
     fn set_cookie(&self, id: &str, attributes: &str) -> String {
@@ -383,13 +388,13 @@ fn is_same_site_request(request: &HttpRequest) -> bool {
 /// False if these headers (`Host`, `Origin` and `Sec-Fetch-Site`) show that another site sent the request.
 /// Some browsers send none of the last two; then only the CSRF token protects the form.
 fn is_same_site(host: &str, origin: Option<&str>, fetch_site: Option<&str>) -> bool {
-    let is_site = fetch_site.is_none_or(|site| matches!(site, "same-origin" | "none"));
-    let is_origin = origin.is_none_or(|origin| {
+    let is_same_fetch_site = fetch_site.is_none_or(|site| matches!(site, "same-origin" | "none"));
+    let is_same_origin = origin.is_none_or(|origin| {
         // Ignore the scheme, which differs behind a proxy that terminates TLS.
         let authority = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
         authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host))
     });
-    is_site && is_origin
+    is_same_fetch_site && is_same_origin
 }
 
 /// True if this `Host` header is allowed: an IP address, `localhost` or a configured name. Any other name
@@ -424,7 +429,6 @@ pub(crate) enum TokenFileError {
     /// The file grants too many permissions: writing for the group, or any access for others.
     #[error("other users on this machine can read or change the token file (mode {mode:04o})")]
     Open { mode: u32 },
-    /// The file doesn't contain a single line of visible ASCII characters.
     #[error("the token file must contain one line of visible ASCII characters")]
     NoText,
     /// The token is too short to be safe, or too long.

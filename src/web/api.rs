@@ -7,13 +7,12 @@ use actix_web::{HttpRequest, HttpResponse, Route, web};
 use quartermaster_actors::service::EndpointKind;
 use serde_json::{Map, Value, json};
 
-use super::WebSite;
+use super::WebApp;
 use super::access::Denied;
 use super::routes::{ErrorView, denied, error, json, uncached};
 use crate::api::{ApiError, OPERATIONS, Operation, RequestFields, TypeSchema, read_fields};
 
-/// The beginning of all paths.
-const BASE: &str = "/api/v1";
+const API_PREFIX: &str = "/api/v1";
 
 pub(super) struct ApiRoute {
     pub method: Method,
@@ -25,9 +24,9 @@ pub(super) struct ApiRoute {
 pub(super) fn routes() -> Vec<ApiRoute> {
     let api_route = |operation: &'static Operation, path: &str| ApiRoute {
         method: if operation.kind == EndpointKind::Command { Method::POST } else { Method::GET },
-        path: format!("{BASE}{path}"),
-        route: web::to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
-            handle(operation, site, request, body)
+        path: format!("{API_PREFIX}{path}"),
+        route: web::to(move |app: web::Data<WebApp>, request: HttpRequest, body: web::Bytes| {
+            handle(operation, app, request, body)
         }),
     };
 
@@ -40,23 +39,23 @@ pub(super) fn routes() -> Vec<ApiRoute> {
 
 async fn handle(
     operation: &'static Operation,
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     body: web::Bytes,
 ) -> HttpResponse {
     let allowed = match operation.kind {
-        EndpointKind::Command => site.access.api_admin(&request).await,
-        EndpointKind::Query => site.access.reader(&request).await.map(drop),
+        EndpointKind::Command => app.access.require_api_admin(&request).await,
+        EndpointKind::Query => app.access.require_reader(&request).await.map(drop),
     };
     if let Err(refusal) = allowed {
         if matches!(refusal, Denied::ReadOnly) {
-            site.note_refusal(operation, &fields(operation, &request, &body).unwrap_or_default()).await;
+            app.note_refusal(operation, &fields(operation, &request, &body).unwrap_or_default()).await;
         }
         return denied(&refusal);
     }
 
     let response = match fields(operation, &request, &body) {
-        Ok(fields) => (site.state.run)(operation, fields).await,
+        Ok(fields) => (app.state.run)(operation, fields).await,
         Err(fault) => Err(fault),
     };
     match response {
@@ -93,14 +92,13 @@ fn fields(operation: &Operation, request: &HttpRequest, body: &[u8]) -> Result<R
     Ok(fields)
 }
 
-async fn document(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.reader(&request).await {
+async fn document(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    match app.access.require_reader(&request).await {
         Ok(_) => json(StatusCode::OK, &openapi()),
         Err(refusal) => denied(&refusal),
     }
 }
 
-/// Where the document is served.
 const DOCUMENT_PATH: &str = "/api/v1/openapi.json";
 
 const ABOUT: &str = "State and control of one Quartermaster instance. Changes require the admin token as `Authorization: Bearer`; \
@@ -136,7 +134,8 @@ fn openapi() -> Value {
     for operation in OPERATIONS.iter() {
         for route in operation.routes {
             let method = if operation.kind == EndpointKind::Command { "post" } else { "get" };
-            paths.insert(format!("{BASE}{route}"), json!({method: openapi_operation(operation, route)}));
+            paths
+                .insert(format!("{API_PREFIX}{route}"), json!({method: openapi_operation(operation, route)}));
             schemas.extend(operation.request.definitions.clone());
             schemas.extend(operation.response.definitions.clone());
         }

@@ -13,7 +13,7 @@ use quartermaster_common::text;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::WebSite;
+use super::WebApp;
 use super::access::{Denied, Visitor};
 use super::confirm::Consequence;
 use super::form::{ChangeForm, RequestedChange};
@@ -47,35 +47,36 @@ pub(super) struct LogoutForm {
 
 /// `/`
 pub(super) async fn overview(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     parameters: Option<web::Query<FleetParameters>>,
 ) -> HttpResponse {
-    let visitor = match site.access.reader(&request).await {
+    let visitor = match app.access.require_reader(&request).await {
         Ok(visitor) => visitor,
         Err(denied) => return refusal_page(&denied),
     };
 
     let parameters = parameters.map_or_default(web::Query::into_inner);
     let range = parameters.range();
-    let data = site.page_data().await;
+    let data = app.page_data().await;
     let mut live_parts = parts(&data, visitor.admin().is_some());
-    live_parts.extend(LiveView::Fleet(range).parts(&site, false).await.unwrap_or_default());
+    live_parts.extend(LiveView::Fleet(range).parts(&app, false).await.unwrap_or_default());
 
     let content = pages::overview(&live_parts, &visitor, range, parameters.retried());
-    let has_login = site.access.has_login();
-    let shell = Shell { place: PageKind::Fleet, title: "", data: Some(&data), visitor: &visitor, has_login };
+    let has_any_token = app.access.has_any_token();
+    let shell =
+        Shell { place: PageKind::Fleet, title: "", data: Some(&data), visitor: &visitor, has_any_token };
     html(StatusCode::OK, shell.page(&live_parts, &content))
 }
 
 /// `/hosts`
 pub(super) async fn hosts(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     parameters: Option<web::Query<HostsParameters>>,
 ) -> HttpResponse {
-    let visit = match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor },
+    let visit = match app.access.require_reader(&request).await {
+        Ok(visitor) => Visit { app: &app, visitor },
         Err(denied) => return refusal_page(&denied),
     };
 
@@ -88,10 +89,10 @@ pub(super) async fn hosts(
         }
     };
 
-    match list.parts(&site.state).await {
-        Ok(own) => {
-            let overview = site.page_data().await.overview;
-            let content = pages::hosts(&list, &overview, &own, &visit.visitor);
+    match list.parts(&app.state).await {
+        Ok(own_parts) => {
+            let overview = app.page_data().await.overview;
+            let content = pages::hosts(&list, &overview, &own_parts, &visit.visitor);
             visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
         Err(error) => visit.error(&error).await,
@@ -100,25 +101,25 @@ pub(super) async fn hosts(
 
 /// `/hosts/{name}`
 pub(super) async fn host(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     name: web::Path<String>,
     parameters: Option<web::Query<HostParameters>>,
 ) -> HttpResponse {
-    let visit = match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor },
+    let visit = match app.access.require_reader(&request).await {
+        Ok(visitor) => Visit { app: &app, visitor },
         Err(denied) => return refusal_page(&denied),
     };
 
     let name = name.into_inner();
     let done = parameters.and_then(|parameters| done_message(find_operation(&parameters.done)?));
-    match site.state.ask("host", &json!({"name": name})).await {
+    match app.state.ask("host", &json!({"name": name})).await {
         Ok(report) => {
-            let own = pages::host_parts(&report, visit.visitor.admin().is_some());
-            let content = pages::host(&report, &own, &visit.visitor, done);
+            let own_parts = pages::host_parts(&report, visit.visitor.admin().is_some());
+            let content = pages::host(&report, &own_parts, &visit.visitor, done);
             visit.page(StatusCode::OK, PageKind::Host, &name, &content).await
         }
-        // It was just forgotten.
+        // The server was just forgotten.
         Err(ApiError::UnknownHost { .. }) if done.is_some() => {
             visit.message(StatusCode::OK, &name, done.unwrap_or_default()).await
         }
@@ -138,79 +139,81 @@ fn done_message(operation: &Operation) -> Option<&'static str> {
     }
 }
 
-/// `/outdated`: what running servers would get if they were provisioned again. It shows the latest of these
-/// predictions, and starts none.
-pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    let visit = match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor },
+/// `/outdated`: what running servers would get if they were reprovisioned. It shows the latest preflight checks, and
+/// starts none.
+pub(super) async fn outdated(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    let visit = match app.access.require_reader(&request).await {
+        Ok(visitor) => Visit { app: &app, visitor },
         Err(denied) => return refusal_page(&denied),
     };
 
-    match LiveView::Outdated.parts(&site, false).await {
-        Ok(own) => {
-            visit.page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &pages::outdated(&own)).await
+    match LiveView::Outdated.parts(&app, false).await {
+        Ok(own_parts) => {
+            visit
+                .page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &pages::outdated(&own_parts))
+                .await
         }
         Err(error) => visit.error(&error).await,
     }
 }
 
 /// `/invitations`: the valid invitations.
-pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
+pub(super) async fn invitations(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    match app.access.require_reader(&request).await {
+        Ok(visitor) => Visit { app: &app, visitor }.invitations(None).await,
         Err(denied) => refusal_page(&denied),
     }
 }
 
 /// `/removed`
-pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor }.removed(None).await,
+pub(super) async fn removed(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    match app.access.require_reader(&request).await {
+        Ok(visitor) => Visit { app: &app, visitor }.removed(None).await,
         Err(denied) => refusal_page(&denied),
     }
 }
 
 /// `/runbook`
-pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    manual_page(&site, &request, StatusCode::OK, "Runbook", &pages::runbooks()).await
+pub(super) async fn runbook(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    manual_page(&app, &request, StatusCode::OK, "Runbook", &pages::runbooks()).await
 }
 
 /// `/docs/{name}`: a page of the manual.
 pub(super) async fn manual(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     name: web::Path<String>,
 ) -> HttpResponse {
     if let Some(page) = ManualPage::named(&name) {
-        return manual_page(&site, &request, StatusCode::OK, page.title(), &pages::manual(page)).await;
+        return manual_page(&app, &request, StatusCode::OK, page.title(), &pages::manual(page)).await;
     }
 
     let title = "Unknown page";
     let content =
         pages::message(title, "The manual has no such page. Its pages are listed in docs/contents.md.");
-    manual_page(&site, &request, StatusCode::NOT_FOUND, title, &content).await
+    manual_page(&app, &request, StatusCode::NOT_FOUND, title, &content).await
 }
 
 /// Everybody may read the manual, but only a visitor with read access gets the header with the fleet's status.
 async fn manual_page(
-    site: &WebSite,
+    app: &WebApp,
     request: &HttpRequest,
     status: StatusCode,
     title: &str,
     content: &Html,
 ) -> HttpResponse {
-    match site.access.reader(request).await {
-        Ok(visitor) => Visit { site, visitor }.page(status, PageKind::Other, title, content).await,
+    match app.access.require_reader(request).await {
+        Ok(visitor) => Visit { app, visitor }.page(status, PageKind::Other, title, content).await,
         Err(Denied::NoToken) => public_page(status, title, content),
         Err(denied) => refusal_page(&denied),
     }
 }
 
 /// `GET /login`
-pub(super) async fn login_page(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.visitor(&request) {
+pub(super) async fn login_page(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    match app.access.visitor(&request) {
         Ok(visitor) if visitor.session.is_some() => redirect("/"),
-        Ok(_) if site.access.has_login() => login_form(StatusCode::OK, None, ""),
+        Ok(_) if app.access.has_any_token() => login_form(StatusCode::OK, None, ""),
         Ok(_) => public_page(StatusCode::OK, "Create a token", &pages::create_token()),
         Err(denied) => refusal_page(&denied),
     }
@@ -218,7 +221,7 @@ pub(super) async fn login_page(site: web::Data<WebSite>, request: HttpRequest) -
 
 /// `POST /login`
 pub(super) async fn login(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     form: Option<web::Form<LoginForm>>,
 ) -> HttpResponse {
@@ -229,10 +232,9 @@ pub(super) async fn login(
         return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");
     }
 
-    match site.access.login(&request, &token, &who).await {
+    match app.access.login(&request, &token, &who).await {
         Ok(cookie) => redirect_with_cookie(&cookie),
-        // `Unusable` means that the file with the token can't be read.
-        Err(denied @ (Denied::WrongToken | Denied::ChangesDisabled | Denied::Unusable)) => {
+        Err(denied @ (Denied::WrongToken | Denied::ChangesDisabled | Denied::TokenFileUnusable)) => {
             login_form(denied.status(), Some(denied.message()), &who)
         }
         Err(denied) => refusal_page(&denied),
@@ -241,12 +243,12 @@ pub(super) async fn login(
 
 /// `/logout`
 pub(super) async fn logout(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     form: Option<web::Form<LogoutForm>>,
 ) -> HttpResponse {
     let Some(web::Form(LogoutForm { csrf })) = form else { return invalid_form() };
-    match site.access.logout(&request, &csrf) {
+    match app.access.logout(&request, &csrf) {
         Ok(cookie) => redirect_with_cookie(&cookie),
         Err(denied) => refusal_page(&denied),
     }
@@ -255,17 +257,17 @@ pub(super) async fn logout(
 /// `/change`. It shows a confirmation page, or makes the change. Then it shows the result or redirects to the page
 /// that does.
 pub(super) async fn change(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     form: Option<web::Form<Vec<(String, String)>>>,
 ) -> HttpResponse {
     let Some(web::Form(inputs)) = form else { return invalid_form() };
     let form = ChangeForm(inputs);
-    let session = match site.access.form(&request, form.value("csrf")) {
+    let session = match app.access.require_admin_form(&request, form.value("csrf")) {
         Ok(session) => session,
         Err(denied) => {
             if let (Denied::ReadOnly, Some(change)) = (&denied, form.request("")) {
-                site.note_refusal(change.operation, &change.fields).await;
+                app.note_refusal(change.operation, &change.fields).await;
             }
             return refusal_page(&denied);
         }
@@ -273,13 +275,13 @@ pub(super) async fn change(
     let Some(requested) = form.request(&session.who) else { return invalid_form() };
     let RequestedChange { operation, button, fields, wants_confirmation } = &requested;
 
-    let visit = Visit { site: &site, visitor: Visitor { session: Some(session.clone()) } };
+    let visit = Visit { app: &app, visitor: Visitor { session: Some(session.clone()) } };
     if matches!(button.place, ButtonPlace::InService { .. }) {
         return visit.reprovision(&form, &session).await;
     }
 
     if *wants_confirmation {
-        match Consequence::of(&site.state, operation.name, fields).await {
+        match Consequence::of(&app.state, operation.name, fields).await {
             Ok(Some(consequence)) if consequence.digest() != form.value("confirmed") => {
                 let content = pages::confirmation(&consequence, &requested, &form, &session);
                 return visit.page(StatusCode::OK, PageKind::Other, "Confirm", &content).await;
@@ -291,7 +293,7 @@ pub(super) async fn change(
 
     // A redirect would lose the secret of a new invitation, which is not stored, and the names and warnings
     // of a removal. So these two are shown at once.
-    match site.state.ask(operation.name, fields).await {
+    match app.state.ask(operation.name, fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
         Ok(change) if operation.name == "remove" => visit.removed(Some(&change)).await,
         Ok(ChangeReport { unsaved: true, warning: Some(warning), .. }) => {
@@ -329,21 +331,22 @@ fn invalid_form() -> HttpResponse {
 
 /// A request for a page by a visitor who may read.
 struct Visit<'a> {
-    site: &'a WebSite,
+    app: &'a WebApp,
     visitor: Visitor,
 }
 
 impl Visit<'_> {
     /// A page with the status of the fleet in its header.
     async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Html) -> HttpResponse {
-        let Self { site, visitor } = self;
-        let data = site.page_data().await;
-        let shell = Shell { place, title, data: Some(&data), visitor, has_login: site.access.has_login() };
+        let Self { app, visitor } = self;
+        let data = app.page_data().await;
+        let shell =
+            Shell { place, title, data: Some(&data), visitor, has_any_token: app.access.has_any_token() };
         html(status, shell.page(&parts(&data, visitor.admin().is_some()), content))
     }
 
     async fn invitations(&self, created: Option<&NewInvitation>) -> HttpResponse {
-        match self.site.state.ask("invitations", &json!({})).await {
+        match self.app.state.ask("invitations", &json!({})).await {
             Ok(report) => {
                 let content = pages::invitations(&report, &self.visitor, created);
                 self.page(StatusCode::OK, PageKind::Invitations, "Invitations", &content).await
@@ -353,7 +356,7 @@ impl Visit<'_> {
     }
 
     async fn removed(&self, change: Option<&ChangeReport>) -> HttpResponse {
-        match self.site.state.ask("removed", &json!({})).await {
+        match self.app.state.ask("removed", &json!({})).await {
             Ok(report) => {
                 let content = pages::removed(&report, &self.visitor, change);
                 self.page(StatusCode::OK, PageKind::Removed, "Removed machines", &content).await
@@ -376,7 +379,7 @@ impl Visit<'_> {
             why: form.value("why"),
             confirmed: form.value("confirmed"),
         };
-        let report = match request.run(&self.site.state).await {
+        let report = match request.run(&self.app.state).await {
             Ok(report) => report,
             Err(error) => return self.error(&error).await,
         };
@@ -410,7 +413,7 @@ impl Visit<'_> {
 /// A page that shows nothing about the fleet or the visitor.
 fn public_page(status: StatusCode, title: &str, content: &Html) -> HttpResponse {
     let visitor = &Visitor::default();
-    let shell = Shell { place: PageKind::Other, title, data: None, visitor, has_login: false };
+    let shell = Shell { place: PageKind::Other, title, data: None, visitor, has_any_token: false };
     html(status, shell.page(&[], content))
 }
 

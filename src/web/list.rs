@@ -19,10 +19,10 @@ pub(super) enum Column {
     #[default]
     Server,
     State,
-    For,
-    What,
+    Duration,
+    Details,
     Expires,
-    Seen,
+    LastSeen,
 }
 
 /// The content of a cell, as far as it decides the order.
@@ -35,17 +35,17 @@ enum Cell<'a> {
 
 impl Column {
     pub(super) const ALL: [Self; 6] =
-        [Self::Server, Self::State, Self::For, Self::What, Self::Expires, Self::Seen];
+        [Self::Server, Self::State, Self::Duration, Self::Details, Self::Expires, Self::LastSeen];
 
     /// The value of the query parameter `sort`.
     const fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
             Self::State => "state",
-            Self::For => "for",
-            Self::What => "what",
+            Self::Duration => "for",
+            Self::Details => "what",
             Self::Expires => "expires",
-            Self::Seen => "seen",
+            Self::LastSeen => "seen",
         }
     }
 
@@ -53,10 +53,10 @@ impl Column {
         match self {
             Self::Server => "Server",
             Self::State => "State",
-            Self::For => "Duration",
-            Self::What => "Details",
+            Self::Duration => "Duration",
+            Self::Details => "Details",
             Self::Expires => "Expires",
-            Self::Seen => "Last seen",
+            Self::LastSeen => "Last seen",
         }
     }
 
@@ -65,16 +65,16 @@ impl Column {
         match self {
             Self::Server => Some(Cell::Text(host.identity.as_str())),
             Self::State => Some(Cell::Text(host.state.name())),
-            Self::For => Some(Cell::Milliseconds(host.in_state_ms)),
-            Self::What => first_words(host, has_rules).map(Cell::Text),
+            Self::Duration => Some(Cell::Milliseconds(host.in_state_ms)),
+            Self::Details => details_prefix(host, has_rules).map(Cell::Text),
             Self::Expires => host.credential.as_ref().map(|credential| Cell::Date(credential.expires)),
-            Self::Seen => Some(Cell::Milliseconds(host.last_seen_ms)),
+            Self::LastSeen => Some(Cell::Milliseconds(host.last_seen_ms)),
         }
     }
 }
 
 /// What the column *Details* begins with.
-fn first_words(host: &HostView, has_rules: bool) -> Option<&str> {
+fn details_prefix(host: &HostView, has_rules: bool) -> Option<&str> {
     let reason = host.failure.as_ref().map(|failure| failure.advice.reason.as_str());
     let name = host.step.as_deref().or(reason).map(|name| shown_cause(name, has_rules));
 

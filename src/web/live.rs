@@ -1,12 +1,11 @@
-//! Keeps open pages up to date: `/events/…` sends the changed parts of the page at `/…` as server-sent
-//! events.
+//! Keeps open pages up to date: `/events/…` sends the changed parts of the page at `/…` as server-sent events.
 //!
-//! A *part* is the content of one HTML element. The parts that all viewers share are rendered once, as a
-//! *frame*, at regular intervals and when the run state (working, paused, on standby, stopping) changes.
+//! A *part* is the content of one HTML element. The parts that all viewers share are rendered once, as a *frame*, at
+//! regular intervals and when the run state (working, paused, on standby, stopping) changes.
 //!
-//! Each stream's `sent` has what its page shows, and only parts that differ from it are sent. No frame is
-//! rendered while nobody watches, so a new stream renders one first. A viewer's permission is checked again
-//! before each event, so nothing is sent after a logout or the replacement of a token.
+//! Each stream remembers what its page shows, and only sends the parts that differ. No frame is rendered while nobody
+//! watches, so a new stream renders one first. A viewer's permission is checked again before each event, so nothing is
+//! sent after a logout or the replacement of a token.
 //!
 //! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
@@ -33,11 +32,11 @@ use super::list::{HostList, HostsParameters};
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
-use super::{WebSite, pages};
+use super::{WebApp, pages};
 use crate::api::{ApiError, StatusReply, StatusReport};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
-const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
+const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(800);
 /// An overview younger than this is shown without requesting a new one.
 const OVERVIEW_MAX_AGE: Duration = Duration::from_millis(900);
 
@@ -57,13 +56,13 @@ struct LiveFrame {
     admin: Vec<RenderedPart>,
 }
 
-/// The latest answer about the fleet, which is shown until there is a newer one.
+/// The latest overview of the fleet, which is shown until there is a newer one.
 #[derive(Debug, Clone, Default)]
-struct LastOverview {
+struct CachedOverview {
     view: FleetOverview,
     /// The other instances of a cluster, whose servers it includes.
     others: Vec<StatusReport>,
-    /// Why one of the servers that were told to wait has to, as an example.
+    /// Why one of the deferred servers was deferred, as an example.
     deferral: Option<String>,
     /// Whether the request could have reached every instance.
     asked_all: bool,
@@ -72,7 +71,7 @@ struct LastOverview {
 
 pub(super) struct LivePages {
     rates: Mutex<Rates>,
-    overview: Mutex<LastOverview>,
+    overview: Mutex<CachedOverview>,
     frames: watch::Sender<LiveFrame>,
     /// One permit for each live page that can still be opened.
     viewers: Arc<Semaphore>,
@@ -89,13 +88,13 @@ impl LivePages {
     }
 }
 
-impl WebSite {
+impl WebApp {
     /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for
     /// nothing else.
     pub(crate) async fn page_data(&self) -> PageData {
         let is_fresh = self.refresh_overview().await;
         let mut status = self.state.api.status();
-        let LastOverview { view: overview, others, deferral, asked_all, .. } =
+        let CachedOverview { view: overview, others, deferral, asked_all, .. } =
             self.live.overview.lock().clone();
 
         status.deferral = deferral;
@@ -122,7 +121,7 @@ impl WebSite {
             return true;
         }
 
-        match tokio::time::timeout(OVERVIEW_LIMIT, self.ask_overview()).await {
+        match tokio::time::timeout(OVERVIEW_TIMEOUT, self.ask_overview()).await {
             Ok(Ok(overview)) => {
                 *self.live.overview.lock() = overview;
                 true
@@ -135,10 +134,10 @@ impl WebSite {
         }
     }
 
-    async fn ask_overview(&self) -> Result<LastOverview, ApiError> {
+    async fn ask_overview(&self) -> Result<CachedOverview, ApiError> {
         let api = &self.state.api;
 
-        let mut latest = LastOverview::default();
+        let mut latest = CachedOverview::default();
         // In a cluster, `status` has both the merged overview and the reports of the other instances.
         if api.peers.is_none() {
             latest.view = self.state.ask("overview", &()).await?;
@@ -150,7 +149,7 @@ impl WebSite {
             latest.deferral = reply.status.deferral;
         }
 
-        Ok(LastOverview { asked_all: api.asked_all(), updated: Some(Instant::now()), ..latest })
+        Ok(CachedOverview { asked_all: api.asked_all(), updated: Some(Instant::now()), ..latest })
     }
 
     fn sample_rates(&self) {
@@ -161,7 +160,7 @@ impl WebSite {
     }
 
     /// Renders and publishes a frame: after a sample, after a change of the run state, or for a new viewer.
-    async fn publish(&self) {
+    async fn publish_frame(&self) {
         let data = self.page_data().await;
         let render = |admin| {
             let parts = parts(&data, admin).into_iter().chain([("title", title(&data))]);
@@ -171,8 +170,8 @@ impl WebSite {
     }
 }
 
-/// Keeps the live pages up to date until the site is dropped.
-pub(super) async fn keep_updated(site: Weak<WebSite>, mut run_state: RunStateReceiver) {
+/// Keeps the live pages up to date until the [`WebApp`] is dropped.
+pub(super) async fn keep_updated(app: Weak<WebApp>, mut run_state: RunStateReceiver) {
     let mut tick = tokio::time::interval(SAMPLE_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
 
@@ -181,14 +180,14 @@ pub(super) async fn keep_updated(site: Weak<WebSite>, mut run_state: RunStateRec
             _ = tick.tick() => true,
             Ok(()) = run_state.changed() => false,
         };
-        let Some(site) = site.upgrade() else { return };
+        let Some(app) = app.upgrade() else { return };
 
         if is_tick {
-            site.sample_rates();
+            app.sample_rates();
         }
-        let has_viewers = site.live.viewers.available_permits() < MAX_VIEWERS;
+        let has_viewers = app.live.viewers.available_permits() < MAX_VIEWERS;
         if has_viewers {
-            site.publish().await;
+            app.publish_frame().await;
         }
     }
 }
@@ -234,15 +233,15 @@ pub(super) enum LiveView {
 
 impl LiveView {
     /// Whether the page contains this shared part. Most pages only have those of the header.
-    pub(super) fn has(&self, part: &str) -> bool {
+    pub(super) fn shows_part(&self, part: &str) -> bool {
         matches!(self, Self::Fleet(_)) || ["state", "notices"].contains(&part)
     }
 
     /// Renders the parts that only this view has. With `admin`, they contain buttons.
-    pub(super) async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, ApiError> {
-        let state = &site.state;
+    pub(super) async fn parts(&self, app: &WebApp, admin: bool) -> Result<Vec<Part>, ApiError> {
+        let state = &app.state;
         Ok(match self {
-            Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],
+            Self::Fleet(range) => vec![("chart", pages::chart(*range, &app.live.rates.lock().of(*range)))],
             Self::Hosts(list) => list.parts(state).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
@@ -261,25 +260,24 @@ impl LiveView {
     }
 }
 
-/// So many servers are named for each result of a preflight check.
 const NAMES_PER_GROUP: usize = 5;
 
-/// Some pages read the whole fleet. The pause before a page's own parts are rendered again is this many times as
-/// long as they have taken, up to [`MAX_PAUSE`].
+/// Some pages read the whole fleet. So before a page's own parts are rendered again, it waits this many times as long
+/// as the last rendering took, up to [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 /// An event is sent at least this often, so that both sides detect a broken connection.
-const BEAT_EVERY: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new
 /// one.
-const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(BEAT_EVERY.saturating_mul(2));
+const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(HEARTBEAT_INTERVAL.saturating_mul(2));
 
 /// The last event of a stream whose session has ended, or whose token was replaced.
-const LOGOUT: &[u8] = b"event: logout\ndata: {}\n\n";
+const LOGOUT_EVENT: &[u8] = b"event: logout\ndata: {}\n\n";
 
 /// The event stream of one open page.
-struct Watcher {
-    site: web::Data<WebSite>,
+struct EventStream {
+    app: web::Data<WebApp>,
     view: LiveView,
     frames: watch::Receiver<LiveFrame>,
     admin: bool,
@@ -287,68 +285,68 @@ struct Watcher {
     /// What the page has, by the ID of each part.
     sent: BTreeMap<&'static str, Arc<str>>,
     /// When the parts that only this page has may be rendered again.
-    own_due: Instant,
+    own_parts_due_at: Instant,
     until: Instant,
     _permit: OwnedSemaphorePermit,
 }
 
 /// `/events/`
 pub(super) async fn fleet(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     parameters: web::Query<FleetParameters>,
 ) -> HttpResponse {
-    events(site, &request, LiveView::Fleet(parameters.range())).await
+    events(app, &request, LiveView::Fleet(parameters.range())).await
 }
 
 /// `/events/hosts`
 pub(super) async fn hosts(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     parameters: web::Query<HostsParameters>,
 ) -> HttpResponse {
     match parameters.into_inner().list() {
-        Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))).await,
+        Ok(list) => events(app, &request, LiveView::Hosts(Box::new(list))).await,
         Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
     }
 }
 
 /// `/events/hosts/{name}`
 pub(super) async fn host(
-    site: web::Data<WebSite>,
+    app: web::Data<WebApp>,
     request: HttpRequest,
     name: web::Path<String>,
 ) -> HttpResponse {
-    events(site, &request, LiveView::Host(name.into_inner())).await
+    events(app, &request, LiveView::Host(name.into_inner())).await
 }
 
 /// `/events/outdated`
-pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Outdated).await
+pub(super) async fn outdated(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    events(app, &request, LiveView::Outdated).await
 }
 
 /// `/events/invitations`
-pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Invitations).await
+pub(super) async fn invitations(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    events(app, &request, LiveView::Invitations).await
 }
 
 /// `/events/removed`
-pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Removed).await
+pub(super) async fn removed(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    events(app, &request, LiveView::Removed).await
 }
 
 /// `/events/header`
-pub(super) async fn header(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Header).await
+pub(super) async fn header(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+    events(app, &request, LiveView::Header).await
 }
 
 /// Opens the event stream for a page, if the visitor may read and not too many are open.
-async fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> HttpResponse {
-    let (visitor, credential) = match site.access.watcher(request).await {
+async fn events(app: web::Data<WebApp>, request: &HttpRequest, view: LiveView) -> HttpResponse {
+    let (visitor, credential) = match app.access.require_stream_reader(request).await {
         Ok(allowed) => allowed,
         Err(denied) => return plain(denied.status(), denied.message()),
     };
-    let Ok(permit) = Arc::clone(&site.live.viewers).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&app.live.viewers).try_acquire_owned() else {
         let mut busy = plain(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many pages with live updates are open; try again later",
@@ -357,45 +355,45 @@ async fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView)
         return busy;
     };
 
-    let watcher = Watcher {
-        frames: site.live.frames.subscribe(),
+    let event_stream = EventStream {
+        frames: app.live.frames.subscribe(),
         admin: visitor.admin().is_some(),
         credential,
         sent: BTreeMap::new(),
-        own_due: Instant::now(),
+        own_parts_due_at: Instant::now(),
         until: Instant::now() + STREAM_LIMIT,
         _permit: permit,
         view,
-        site,
+        app,
     };
     uncached(StatusCode::OK)
         .content_type("text/event-stream")
         // Keeps nginx from holding events back.
         .insert_header(("x-accel-buffering", "no"))
-        .streaming(stream(watcher))
+        .streaming(stream(event_stream))
 }
 
-fn stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, actix_web::Error>> {
-    futures::stream::unfold(Some(watcher), |watcher| async move {
-        let mut watcher = watcher?;
-        let message = watcher.next().await?;
+fn stream(event_stream: EventStream) -> impl Stream<Item = Result<Bytes, actix_web::Error>> {
+    futures::stream::unfold(Some(event_stream), |event_stream| async move {
+        let mut event_stream = event_stream?;
+        let message = event_stream.next().await?;
 
-        if watcher.site.access.is_valid(&watcher.credential) {
-            Some((Ok(message), Some(watcher)))
+        if event_stream.app.access.is_valid(&event_stream.credential) {
+            Some((Ok(message), Some(event_stream)))
         } else {
-            Some((Ok(Bytes::from_static(LOGOUT)), None))
+            Some((Ok(Bytes::from_static(LOGOUT_EVENT)), None))
         }
     })
 }
 
-impl Watcher {
+impl EventStream {
     /// The next message; `None` at the end of the stream.
     async fn next(&mut self) -> Option<Bytes> {
         if self.sent.is_empty() {
             // No frames are rendered while nobody watches, so the last one may be old.
-            self.site.publish().await;
+            self.app.publish_frame().await;
         } else {
-            let changed = tokio::time::timeout(BEAT_EVERY, self.frames.changed()).await;
+            let changed = tokio::time::timeout(HEARTBEAT_INTERVAL, self.frames.changed()).await;
             let is_closed = matches!(changed, Ok(Err(_)));
             if is_closed {
                 return None;
@@ -410,19 +408,19 @@ impl Watcher {
             if self.admin { frame.admin.clone() } else { frame.reader.clone() }
         };
         let own = self.own_parts().await.into_iter().map(|(id, html)| (id, html.into_string().into()));
-        let shared = shared.into_iter().filter(|(id, _)| self.view.has(id));
+        let shared = shared.into_iter().filter(|(id, _)| self.view.shows_part(id));
         Some(message(shared.chain(own), &mut self.sent))
     }
 
     /// Empty if they are not due, or the fleet doesn't respond.
     async fn own_parts(&mut self) -> Vec<Part> {
         let began = Instant::now();
-        if began < self.own_due {
+        if began < self.own_parts_due_at {
             return Vec::new();
         }
 
-        let found = self.view.parts(&self.site, self.admin).await;
-        self.own_due = Instant::now() + began.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+        let found = self.view.parts(&self.app, self.admin).await;
+        self.own_parts_due_at = Instant::now() + began.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
 
         match found {
             Ok(parts) => parts,

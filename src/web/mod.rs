@@ -46,7 +46,7 @@ pub(crate) struct WebState {
     pub metrics: MetricsHandle,
     /// Status, health and readiness, which need no waiting.
     pub api: Arc<ApiContext>,
-    /// Everything else.
+    /// Runs the operations, which may have to wait for an actor.
     pub run: RunOperation,
     /// Tokens and allowed host names.
     pub access: AccessSettings,
@@ -73,13 +73,13 @@ impl WebState {
     }
 }
 
-struct WebSite {
+struct WebApp {
     pub state: WebState,
     pub access: AccessControl,
     pub live: LivePages,
 }
 
-impl WebSite {
+impl WebApp {
     /// Audits a change that was requested with the read token, which names nobody.
     async fn note_refusal(&self, operation: &'static Operation, fields: &RequestFields) {
         self.state.api.note_refusal(operation.name, fields, "the read token", Via::Web).await;
@@ -111,8 +111,8 @@ impl BoundWeb {
     /// Binds the addresses and logs them. With port 0, the system chooses a free port.
     pub(crate) fn bind(listen: ListenAddress, tls: bool) -> Result<Self, WebError> {
         let listeners = match listen {
-            ListenAddress::At(address) => vec![open(address)?],
-            ListenAddress::Everywhere { port } => everywhere(port)?,
+            ListenAddress::At(address) => vec![bind_address(address)?],
+            ListenAddress::Everywhere { port } => bind_all_addresses(port)?,
         };
 
         let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
@@ -131,27 +131,26 @@ impl BoundWeb {
     ) -> Result<Arbiter, WebError> {
         let port = self.addresses.first().map_or(0, SocketAddr::port);
         let access = AccessControl::new(state.access.clone(), port);
-        let site = web::Data::new(WebSite { state, access, live: LivePages::new() });
-        // This task keeps the pages that are open in browsers up to date.
-        actix_rt::spawn(live::keep_updated(Arc::downgrade(&site), site.state.api.control.subscribe()));
+        let app = web::Data::new(WebApp { state, access, live: LivePages::new() });
+        actix_rt::spawn(live::keep_updated(Arc::downgrade(&app), app.state.api.control.subscribe()));
 
         let routes = move |service: &mut web::ServiceConfig| {
-            service.app_data(site);
+            service.app_data(app);
             routes::configure(service);
         };
         serve_http(self.listeners, tls, routes).map_err(WebError::Start)
     }
 }
 
-fn open(address: SocketAddr) -> Result<TcpListener, WebError> {
+fn bind_address(address: SocketAddr) -> Result<TcpListener, WebError> {
     TcpListener::bind(address).map_err(|source| WebError::Bind { address, source })
 }
 
 /// Binds all addresses of the machine, like `monitor_port` of the Choria Provisioner. An IPv6 listener
 /// usually accepts IPv4 as well. If it doesn't, or without IPv6, this adds an IPv4 listener.
-fn everywhere(port: u16) -> Result<Vec<TcpListener>, WebError> {
-    let Ok(ipv6) = open((Ipv6Addr::UNSPECIFIED, port).into()) else {
-        return Ok(vec![open((Ipv4Addr::UNSPECIFIED, port).into())?]);
+fn bind_all_addresses(port: u16) -> Result<Vec<TcpListener>, WebError> {
+    let Ok(ipv6) = bind_address((Ipv6Addr::UNSPECIFIED, port).into()) else {
+        return Ok(vec![bind_address((Ipv4Addr::UNSPECIFIED, port).into())?]);
     };
 
     // With port 0, both listeners must have the one that the system has chosen.

@@ -12,7 +12,7 @@ use super::WebState;
 use crate::api::{ApiError, ChangeReport};
 
 /// The reason in the audit record of a dry run.
-const DRY_RUN: &str = "dry run in the web UI";
+const DRY_RUN_REASON: &str = "dry run in the web UI";
 
 pub(super) struct Reprovision<'a> {
     pub host: &'a str,
@@ -26,7 +26,7 @@ impl Reprovision<'_> {
     /// Returns the report of the request, or of the dry run if that is not confirmed.
     pub(super) async fn run(&self, state: &WebState) -> Result<ChangeReport, ApiError> {
         let names = [self.host];
-        let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
+        let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN_REASON});
         let checked: ChangeReport = state.ask("reprovision", &dry_run).await?;
 
         let is_confirmed = accepted(&checked).is_some_and(|receipt| digest(receipt) == self.confirmed);

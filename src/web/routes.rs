@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::access::Denied;
 use super::pages::{DIAGRAM, DIAGRAM_URL};
-use super::{WebSite, api, browse, live};
+use super::{WebApp, api, browse, live};
 use crate::api::ApiError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
@@ -88,8 +88,8 @@ fn asset(content_type: &'static str, text: &'static str) -> Ready<HttpResponse> 
     ready(HttpResponse::Ok().insert_header((CACHE_CONTROL, "no-cache")).content_type(content_type).body(text))
 }
 
-async fn metrics(site: web::Data<WebSite>) -> HttpResponse {
-    match site.state.metrics.render().await {
+async fn metrics(app: web::Data<WebApp>) -> HttpResponse {
+    match app.state.metrics.render().await {
         Ok(text) => uncached(StatusCode::OK).content_type(METRICS_TYPE).body(text),
         Err(error) => {
             let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
@@ -103,13 +103,13 @@ fn ok_or_unavailable(good: bool) -> StatusCode {
     if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
-async fn health(site: web::Data<WebSite>) -> HttpResponse {
-    let health = site.state.api.health();
+async fn health(app: web::Data<WebApp>) -> HttpResponse {
+    let health = app.state.api.health();
     json(ok_or_unavailable(health.live), &health)
 }
 
-async fn readiness(site: web::Data<WebSite>) -> HttpResponse {
-    let view = site.state.api.ready();
+async fn readiness(app: web::Data<WebApp>) -> HttpResponse {
+    let view = app.state.api.ready();
     json(ok_or_unavailable(view.ready), &view)
 }
 

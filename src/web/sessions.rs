@@ -44,7 +44,7 @@ pub(super) struct LoginSession {
     pub who: String,
     pub permission: Permission,
     /// Digest of the token used for the login. The session ends when that token is replaced.
-    presented: SecretDigest,
+    token_digest: SecretDigest,
     created: Instant,
     used: Instant,
 }
@@ -55,15 +55,14 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Starts a session. `id` and `csrf` are random texts for the cookie and the forms. `presented` is the
-    /// digest of the token used for the login.
+    /// Starts a session. `id` and `csrf` are random texts for the cookie and the forms.
     pub(super) fn open(
         &mut self,
         id: &str,
         csrf: String,
         who: &str,
         permission: Permission,
-        presented: SecretDigest,
+        token_digest: SecretDigest,
         now: Instant,
     ) {
         self.expire(now);
@@ -76,17 +75,16 @@ impl Sessions {
 
         let id = SecretDigest::of(id.as_bytes());
         let who = who.to_owned();
-        self.list.push(LoginSession { id, csrf, who, permission, presented, created: now, used: now });
+        self.list.push(LoginSession { id, csrf, who, permission, token_digest, created: now, used: now });
     }
 
-    /// Finds a valid session. `current` returns the digest of the token that currently grants a permission,
-    /// if there is one. With `extends_session`, the session's idle time starts again.
+    /// Finds a valid session. With `extends_session`, its idle time starts again.
     pub(super) fn find(
         &mut self,
         id: &str,
         now: Instant,
         extends_session: bool,
-        current: impl Fn(Permission) -> Option<SecretDigest>,
+        current_token_digest: impl Fn(Permission) -> Option<SecretDigest>,
     ) -> Option<LoginSession> {
         self.expire(now);
 
@@ -95,7 +93,7 @@ impl Sessions {
         let session = self.list.get_mut(index)?;
 
         let has_current_token =
-            current(session.permission).is_some_and(|token| token.equals(&session.presented));
+            current_token_digest(session.permission).is_some_and(|token| token.equals(&session.token_digest));
         if !has_current_token {
             self.list.swap_remove(index);
             return None;

@@ -12,7 +12,9 @@ use crate::api::{Button, ButtonPlace, OPERATIONS};
 use crate::web::sessions::LoginSession;
 
 /// The names of the operations whose buttons are in these places, with the buttons.
-pub(super) fn offered(is_here: impl Fn(ButtonPlace) -> bool) -> impl Iterator<Item = (&'static str, Button)> {
+pub(super) fn buttons_where(
+    is_here: impl Fn(ButtonPlace) -> bool,
+) -> impl Iterator<Item = (&'static str, Button)> {
     let all = OPERATIONS.iter().filter_map(|operation| Some((operation.name, operation.button?)));
     all.filter(move |(_, button)| is_here(button.place))
 }

@@ -145,9 +145,9 @@ fn top_of_axis(peak: u64) -> u64 {
 }
 
 /// Width of the bar in SVG units.
-const BAR: usize = 1000;
+const BAR_WIDTH: usize = 1000;
 /// Minimum width of a section of the bar.
-const MIN_SECTION: usize = BAR / 100;
+const MIN_SECTION_WIDTH: usize = BAR_WIDTH / 100;
 
 /// A bar with a section for each state, whose width is proportional to the count. Every section that isn't
 /// empty is visible.
@@ -155,12 +155,12 @@ pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Html {
     let total = counts.iter().fold(0_usize, |sum, (_, count)| sum.saturating_add(*count));
     let shown: Vec<_> = counts.iter().filter(|(_, count)| *count > 0).collect();
     // The width that remains after every section has its minimum.
-    let spare = BAR.saturating_sub(MIN_SECTION.saturating_mul(shown.len()));
+    let spare = BAR_WIDTH.saturating_sub(MIN_SECTION_WIDTH.saturating_mul(shown.len()));
 
     let mut sections = Vec::new();
     let mut x = 0_usize;
     for (state, count) in shown {
-        let width = share(*count, total, spare).saturating_add(MIN_SECTION);
+        let width = share(*count, total, spare).saturating_add(MIN_SECTION_WIDTH);
         sections.push(html! { rect class=(state) x=(x) y="0" width=(width) height="10" {} });
         x = x.saturating_add(width);
     }

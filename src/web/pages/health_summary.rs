@@ -23,8 +23,8 @@ pub(super) fn health_summary(data: &PageData) -> HealthSummary {
         instances: data.others.iter().chain([&data.status]).collect(),
         overview: &overview,
         silent: Vec::new(),
-        // If all instances were asked, one that is missing from the figures is a fault. That doesn't hold for
-        // older figures, which may be from before it joined.
+        // If all instances were asked, a missing one is a problem. That doesn't hold for an older overview, which may
+        // be from before the instance joined.
         asked_all: data.asked_all && data.overview_is_fresh,
     })
 }
@@ -32,7 +32,7 @@ pub(super) fn health_summary(data: &PageData) -> HealthSummary {
 /// The health summary with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Html {
     let health_summary = health_summary(data);
-    // Old figures can't prove that all is well.
+    // A stale overview can't show that the fleet is healthy.
     let mark = if data.overview_is_fresh {
         health_summary.mark()
     } else {
@@ -107,13 +107,12 @@ fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Html {
     }
 }
 
-/// A link to the section about a reason, which this program serves.
+/// A link to the runbook's section about a reason.
 pub(super) fn runbook(reason: &str) -> Html {
     html! { a href={ "/runbook#" (in_url(reason)) } { "Runbook" span.unseen { " for " (Text(reason)) } } }
 }
 
-/// There is none for unconfirmed servers, which have not been seen since their restart: a retry only reaches
-/// servers that wait to be provisioned.
+/// Unconfirmed servers get no button, because a retry only reaches servers in provisioning mode.
 fn retry_button(problem: &Problem, admin: bool) -> Html {
     let reason = &problem.advice.reason;
     html! {

@@ -12,7 +12,7 @@ use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::page::{Text, clock, count, short_span, span};
 use quartermaster_common::text::counted;
 
-use super::actions::{form, host_button, live_form, offered, reason_field};
+use super::actions::{buttons_where, form, host_button, live_form, reason_field};
 use super::chart::share_of_bar;
 use super::manual::{with_code, with_links};
 use super::marks::ServerMarks;
@@ -64,7 +64,7 @@ pub(in crate::web) fn host(
 fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Html {
     let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Html| {
         html! {
-            @for (operation, button) in offered(is_here) {
+            @for (operation, button) in buttons_where(is_here) {
                 (form(session, &html! { (inputs) (host_button(operation, button, &report.host)) }))
             }
         }
@@ -78,7 +78,7 @@ fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: 
             }
         }
         div.controls {
-            @for (operation, _) in offered(depends_on_state) { (live_form(session, operation, parts)) }
+            @for (operation, _) in buttons_where(depends_on_state) { (live_form(session, operation, parts)) }
             (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Html::default()))
             // `host.machine` is only set in deployments that bind each name to the host key of one machine.
             @if host.machine.is_some() {
@@ -94,7 +94,7 @@ const fn depends_on_state(place: ButtonPlace) -> bool {
 
 /// A part for each action that depends on the state of a host. It is empty unless the action is available.
 fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
-    offered(depends_on_state).map(move |(operation, button)| {
+    buttons_where(depends_on_state).map(move |(operation, button)| {
         let Some(host) = host else { return (operation, Html::default()) };
         let submit = host_button(operation, button, host.identity.as_str());
 

@@ -146,8 +146,7 @@ fn row(host: &HostView, marks: ServerMarks, has_rules: bool, has_networks: bool)
     }
 }
 
-/// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
-/// not come back into service after a change.
+/// Describes in one line what a host is doing.
 fn activity(host: &HostView, has_rules: bool) -> Html {
     let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
     let credential =

@@ -15,9 +15,8 @@ pub(super) struct ServerMarks {
 }
 
 impl ServerMarks {
-    /// `preflight` is the server's latest preflight check.
     pub(super) fn of(host: &HostView, preflight: Option<&PreflightResult>) -> Self {
-        // The same condition as for `blocked` in `quartermaster hosts`.
+        // Matches `blocked` in the output of `quartermaster hosts`.
         let credential = host.credential.as_ref();
         let has_obstacle = credential.is_some_and(|known| known.renews.is_some() && known.problem.is_some());
 

@@ -71,7 +71,7 @@ pub(super) struct Shell<'a> {
     /// The data for the header; `None` if the visitor may not read.
     pub data: Option<&'a PageData>,
     pub visitor: &'a Visitor,
-    pub has_login: bool,
+    pub has_any_token: bool,
 }
 
 impl Shell<'_> {
@@ -140,7 +140,7 @@ impl Shell<'_> {
                 form.person action="/logout" method="post" {
                     (csrf(session)) span { (Text(&session.who)) } " " button.small { "Log out" }
                 }
-            } @else if self.has_login {
+            } @else if self.has_any_token {
                 a.person href="/login" { "Log in" }
             }
         }

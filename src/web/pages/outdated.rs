@@ -7,7 +7,6 @@ use quartermaster_common::page::{Text, count};
 use super::manual::{fix, with_code};
 use super::{Part, host_link, part, table_head};
 
-/// Maximum number of groups on the page.
 const MAX_GROUPS: usize = 200;
 
 pub(super) fn badge(result: PreflightOutcome) -> Html {
@@ -20,7 +19,7 @@ pub(super) fn badge(result: PreflightOutcome) -> Html {
     html! { span.badge.small.(class) { (label) } }
 }
 
-/// What a server would get in another form.
+/// The changes that reprovisioning would make to a server.
 pub(super) fn changes(preflight: &PreflightResult) -> Html {
     html! { @for change in &preflight.changes { div.why { code { (Text(change.to_string())) } } } }
 }
@@ -32,14 +31,14 @@ pub(in crate::web) fn outdated(parts: &[Part]) -> Html {
     }
 }
 
-/// The live part of the page. `is_partial`: other instances have servers that this one doesn't know.
+/// The live part of the page.
 pub(in crate::web) fn outdated_parts(
     mut groups: Vec<PreflightGroup>,
     not_checked: usize,
     is_partial: bool,
 ) -> Vec<Part> {
     let has_outdated = groups.iter().any(|group| group.preflight.is_outdated());
-    let is_cut = groups.len() > MAX_GROUPS;
+    let is_truncated = groups.len() > MAX_GROUPS;
     PreflightGroup::keep_most_important(&mut groups, MAX_GROUPS);
 
     let html = html! {
@@ -54,7 +53,7 @@ pub(in crate::web) fn outdated_parts(
                 tbody { @for group in &groups { (group_row(group)) } }
             }
         }
-        @if is_cut || is_partial {
+        @if is_truncated || is_partial {
             p.calm { "Only part of the fleet is shown. " code { "quartermaster diff" } " shows all servers." }
         }
         @if has_outdated {

@@ -8,7 +8,7 @@ use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, RetriedHost
 use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
 use quartermaster_kit::time::WallClock;
 
-use super::actions::{instance_button, live_form, offered};
+use super::actions::{buttons_where, instance_button, live_form};
 use super::chart::{bar, ranges, share_of_bar};
 use super::health_summary::{banner, health_summary, problems};
 use super::{csrf, part};
@@ -43,7 +43,7 @@ pub(in crate::web) fn overview(
         }
         @if let Some(session) = visitor.admin() {
             div.controls role="group" aria-label="Control" {
-                @for (operation, _) in offered(is_on_overview) { (live_form(session, operation, parts)) }
+                @for (operation, _) in buttons_where(is_on_overview) { (live_form(session, operation, parts)) }
             }
         }
         section aria-labelledby="rate-title" {
@@ -92,8 +92,8 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
         ("states", states(data)),
         ("failures", problems(data, admin)),
         ("rate", rate(data.rate)),
-        ("rollout", tracker(&data.status.tracker)),
-        ("process", process(data)),
+        ("rollout", canary_and_renewal(&data.status.tracker)),
+        ("process", broker_and_actors(data)),
     ];
     if admin {
         parts.extend(controls(&data.status));
@@ -191,10 +191,10 @@ const fn state_meaning(state: HostState) -> &'static str {
     }
 }
 
-/// The number of hosts in each state, with the one that takes longest.
+/// The number of hosts in each state, with the host that has been there longest.
 fn states(data: &PageData) -> Html {
     let fleet = &data.status.fleet;
-    // Servers only wait to be let in on a site that checks which machine may have which name.
+    // Servers are only pending in a deployment that uses admission.
     let can_occur = |state: &HostState| *state != HostState::Pending || data.status.tracker.has_admission;
 
     html! {
@@ -208,7 +208,7 @@ fn states(data: &PageData) -> Html {
                     }
                     " "
                     b { (count(number)) } " "
-                    span.meaning { (state_meaning(state)) (longest(state, &data.overview)) }
+                    span.meaning { (state_meaning(state)) (slowest_host(state, &data.overview)) }
                 }
             }
         }
@@ -226,7 +226,7 @@ fn states(data: &PageData) -> Html {
 }
 
 /// The canary limit, and when credentials expire.
-fn tracker(view: &TrackerView) -> Html {
+fn canary_and_renewal(view: &TrackerView) -> Html {
     let credentials = &view.credentials;
     let figures = [
         ("configuration revision", Some(view.revision.clone())),
@@ -248,8 +248,7 @@ fn tracker(view: &TrackerView) -> Html {
 /// A bar for each week in which the credentials of servers expire.
 fn expiry_by_week(view: &TrackerView) -> Html {
     let credentials = &view.credentials;
-    // Week 0 has the stranded servers: their credentials have expired, or they have not come back into
-    // service after a change.
+    // Week 0 has the servers that are out of service.
     let weeks = std::iter::once(&credentials.stranded).chain(&credentials.by_week);
     let peak = weeks.clone().max().copied().unwrap_or(0);
 
@@ -275,7 +274,7 @@ fn expiry_by_week(view: &TrackerView) -> Html {
 }
 
 /// The host that takes longest in a state.
-fn longest(state: HostState, overview: &FleetOverview) -> Html {
+fn slowest_host(state: HostState, overview: &FleetOverview) -> Html {
     match (state, &overview.oldest_waiting, &overview.slowest_step) {
         (HostState::Waiting, Some(oldest), _) => {
             html! { "; longest " (span(oldest.waited_ms / 1000)) ": " (host_link(oldest.identity.as_str())) }
@@ -303,14 +302,14 @@ fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
     let place = if status.run_state.paused.is_some() { ButtonPlace::Paused } else { ButtonPlace::Running };
     let is_draining = place == ButtonPlace::Running && status.run_state.draining;
 
-    offered(is_on_overview).map(move |(operation, button)| {
+    buttons_where(is_on_overview).map(move |(operation, button)| {
         let is_available = button.place == place && !is_draining;
         (operation, html! { @if is_available { (instance_button(operation, button)) } })
     })
 }
 
 /// The state of the broker connection and of the actors.
-fn process(data: &PageData) -> Html {
+fn broker_and_actors(data: &PageData) -> Html {
     let link = &data.status.link;
     let since = span(link.since_seconds);
     let last_error = link.last_error.as_deref().filter(|error| !error.is_empty());

@@ -25,7 +25,7 @@ struct Problem {
 pub(super) struct Problems(Vec<Problem>);
 
 /// Whether one text contains the other, or both end with the same message.
-fn say_the_same(one: &str, other: &str) -> bool {
+fn is_same_message(one: &str, other: &str) -> bool {
     let mut shown = ShownTexts::default();
     shown.add(one);
     one.contains(other) || other.contains(one) || shown.shortened(other) != other
@@ -70,7 +70,7 @@ impl Problems {
             return;
         }
 
-        match self.0.iter_mut().find(|known| say_the_same(&known.text, text)) {
+        match self.0.iter_mut().find(|known| is_same_message(&known.text, text)) {
             Some(known) if text.contains(known.text.as_str()) => text.clone_into(&mut known.text),
             Some(_) => {}
             None => self.0.push(Problem { label: label.map(str::to_owned), text: text.to_owned() }),
@@ -78,10 +78,10 @@ impl Problems {
     }
 
     pub(super) fn has(&self, text: &str) -> bool {
-        self.0.iter().any(|known| say_the_same(&known.text, text))
+        self.0.iter().any(|known| is_same_message(&known.text, text))
     }
 
-    /// `more` is shown below them.
+    /// `more` is shown below the problems.
     pub(super) fn section(&self, more: &Html) -> Html {
         let is_bad = self.0.iter().any(|problem| problem.label.is_some());
         html! {
@@ -100,11 +100,12 @@ impl Problems {
     }
 }
 
-/// The last preflight check and the conditions, without what `problems` have said.
+/// The last preflight check and the renewal conditions, without repeating `problems`.
 pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Html {
     let Some(preflight) = &report.preflight else { return Html::default() };
     let detail = detail_for(preflight, &report.host);
-    let is_in_conditions = report.conditions.iter().any(|condition| say_the_same(&condition.detail, &detail));
+    let is_in_conditions =
+        report.conditions.iter().any(|condition| is_same_message(&condition.detail, &detail));
     let is_new = !detail.is_empty() && !is_in_conditions && !problems.has(&detail);
 
     html! {
@@ -148,13 +149,14 @@ fn condition(condition: &RenewalCondition, problems: &Problems) -> Html {
 pub(super) fn fixes(report: &HostReport) -> Html {
     let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
     let preflight = report.preflight.as_ref();
-    let failing_call = preflight.and_then(|preflight| preflight.reason).filter(|reason| reason.is_failure());
+    let preflight_failure =
+        preflight.and_then(|preflight| preflight.reason).filter(|reason| reason.is_failure());
 
     let mut all: Vec<(String, Option<&str>)> = Vec::new();
     if let Some(failure) = failure {
         all.push((failure.advice.fix.clone(), Some(failure.advice.reason.as_str())));
     }
-    if let Some(reason) = failing_call {
+    if let Some(reason) = preflight_failure {
         all.push((reason.fix(&report.host), Some(reason.name())));
     } else if failure.is_none() {
         let update = format!("quartermaster reprovision {} --reason REASON", report.host);

@@ -13,7 +13,7 @@ use crate::api::ChangeReport;
 use crate::web::reprovision::{Reprovision, accepted, digest};
 use crate::web::sessions::LoginSession;
 
-/// `report` is that of a dry run, or of a request about which there is more to say than that it was made.
+/// `report` is that of a dry run, or of a request that was refused or has a warning.
 pub(in crate::web) fn reprovision(
     request: &Reprovision<'_>,
     report: &ChangeReport,
@@ -60,7 +60,7 @@ fn refusal(report: &ChangeReport) -> Html {
             "No instance has accepted the request. `quartermaster status` shows which instance handles renewal.",
         );
     };
-    // Its own words are about a request that is stored until the call can be made. A dry run stores none.
+    // The receipt's reason says that the request is stored until it can be sent, but a dry run stores none.
     let would_fail = receipt.preflight.iter().any(|group| group.preflight.would_fail());
     if receipt.held > 0 && receipt.plan.dry_run && would_fail {
         return html! { "The preflight check shows that reprovisioning would fail." };
@@ -89,7 +89,7 @@ fn preflight(group: &PreflightGroup, receipt: &ReprovisionReceipt, host: &str) -
 /// What a confirmation leads to.
 fn consequence(receipt: &ReprovisionReceipt, report: &ChangeReport) -> Html {
     let shuts_down = receipt.preflight.iter().any(|group| group.preflight.shuts_down());
-    // Some failures don't hold a call, because only the next one can show that they are corrected.
+    // Some failures don't block reprovisioning, because only the next attempt can show that they are fixed.
     let has_failed = receipt.preflight.iter().any(|group| group.preflight.would_fail());
 
     html! {

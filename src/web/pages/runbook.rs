@@ -21,8 +21,7 @@ pub(in crate::web) fn runbooks() -> Html {
     }
 }
 
-/// Why provisioning has failed, and then why provisioning a running server again would fail or can't be
-/// predicted. Each is a heading in the manual.
+/// The reasons of failed attempts, followed by those of preflight checks. Each is a heading in the manual.
 fn reasons() -> impl Iterator<Item = &'static str> {
     let failures = FailureReason::ALL.map(FailureReason::name);
     let preflight_results = PreflightReason::ALL.iter().map(|reason| reason.name());

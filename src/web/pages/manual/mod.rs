@@ -14,7 +14,7 @@ pub(in crate::web) use self::files::{DIAGRAM, DIAGRAM_URL, ManualPage};
 pub(super) use self::markdown::render;
 
 /// A longer message has no links, in bytes. It is rendered in one piece, so that it is truncated as a whole.
-const MAX_LINKED: usize = 4 * 1024;
+const MAX_LINKED_BYTES: usize = 4 * 1024;
 
 pub(in crate::web) fn manual(page: ManualPage) -> Html {
     html! { article.manual { (render(page.markdown, page.path)) } }
@@ -32,22 +32,23 @@ pub(super) fn fix(text: &str) -> Html {
 
 /// A message without any other markup.
 pub(super) fn with_links(text: &str) -> Html {
-    link_references(text, |piece| html! { (Text(piece)) })
+    link_references(text, |segment| html! { (Text(segment)) })
 }
 
 /// Renders the references to the manual as links, and the text around them with `render_text`.
 fn link_references(text: &str, render_text: fn(&str) -> Html) -> Html {
-    if text.len() > MAX_LINKED {
+    if text.len() > MAX_LINKED_BYTES {
         return render_text(text);
     }
 
-    let mut pieces = Vec::new();
+    let mut linked_segments = Vec::new();
     let mut rest = text;
     while let Some((before, reference, after)) = next_reference(rest) {
-        pieces.push(html! { (render_text(before)) a.reference href={ "/" (reference) } { (reference) } });
+        linked_segments
+            .push(html! { (render_text(before)) a.reference href={ "/" (reference) } { (reference) } });
         rest = after;
     }
-    html! { @for piece in pieces { (piece) } (render_text(rest)) }
+    html! { @for segment in linked_segments { (segment) } (render_text(rest)) }
 }
 
 /// Splits the text around its first reference. The end of a longer path is none, and neither is a path in backticks.
@@ -95,6 +96,8 @@ mod tests {
 
     #[test]
     fn long_message_is_truncated_as_a_whole() {
-        assert!(with_code(&"docs/site.md ".repeat(MAX_LINKED)).into_string().len() < MAX_LINKED + 30);
+        assert!(
+            with_code(&"docs/site.md ".repeat(MAX_LINKED_BYTES)).into_string().len() < MAX_LINKED_BYTES + 30
+        );
     }
 }
