@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-/// With the C library's allocator, an eighth of the time for a server is spent on memory.
+/// With the C library's allocator, allocations take an eighth of the time that is spent on each server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

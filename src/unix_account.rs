@@ -25,11 +25,11 @@ fn group_name() -> String {
 
 /// The command that closes `file` to others, and leaves it readable for the current user.
 pub(crate) fn how_to_close(file: &Path) -> String {
-    let is_ours =
+    let has_our_user_or_group =
         |meta: std::fs::Metadata| meta.uid() == geteuid().as_raw() || meta.gid() == getegid().as_raw();
     let chmod = format!("chmod 0640 {}", file.display());
 
-    if std::fs::metadata(file).is_ok_and(is_ours) {
+    if std::fs::metadata(file).is_ok_and(has_our_user_or_group) {
         chmod
     } else {
         format!("chgrp {} {} && {chmod}", group_name(), file.display())

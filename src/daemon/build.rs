@@ -41,11 +41,9 @@ use crate::config::{ClaimsConnection, ClusterMode, HelperProtocol};
 use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
-const SERVER: &str = "server";
-/// Threads shared by the host actors.
+const SERVER_COMPONENT: &str = "server";
 const HOST_THREADS: usize = 2;
-/// Requests that may wait for an actor.
-const MAX_ASKS: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 
 /// Handles and child specs of all actors.
 pub(super) struct AppParts {
@@ -65,7 +63,6 @@ pub(super) struct AppParts {
     /// Cleans up processes that helpers and providers leave behind.
     pub orphans: Orphans,
     pub rules: Option<Arc<Rules>>,
-    /// Remembers the helper's replies with which a server will probably not come into service.
     pub replies: Arc<ReplyCheck>,
     pub slots: ActorSlots,
     /// Empty once the actors are started.
@@ -101,15 +98,15 @@ pub(super) fn build(
     network: &NetworkAccess,
     orphans: Orphans,
 ) -> Result<AppParts, AppError> {
-    let elected = config.cluster.mode == ClusterMode::Election;
-    let recorder = recorder(config, elected)?;
+    let has_election = config.cluster.mode == ClusterMode::Election;
+    let recorder = recorder(config, has_election)?;
     let (journal, restored) = open_journal(config)?;
 
     // With an election, the instance starts on standby, and only works until its leadership expires.
-    let leading_until = elected.then(LeadingUntil::new);
+    let leading_until = has_election.then(LeadingUntil::new);
     let state = watch::Sender::new(RunState {
         paused: restored_pause(restored.paused.clone()),
-        leading: !elected,
+        leading: !has_election,
         leading_until: leading_until.clone(),
         ..RunState::working()
     });
@@ -118,7 +115,7 @@ pub(super) fn build(
     let metrics = MetricsHandle::new();
     let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
     let (vault, vault_keeper) = settings::vault(config).supervised(VaultEnvironment::system());
-    let discovery_slot = Slot::new("discovery", MAX_ASKS);
+    let discovery_slot = Slot::new("discovery", MAX_QUEUED_REQUESTS);
     let link = build_link(config, network, options.network, &vault, &recorder, &discovery_slot);
 
     let mut factory = ProviderFactory::new(&recorder, orphans, options.trace_wire.as_deref())?;
@@ -132,7 +129,7 @@ pub(super) fn build(
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
 
     let (publish, published) = watch::channel(SchedulerSnapshot::default());
-    let scheduler_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
+    let scheduler_slot: Slot<Scheduler> = Slot::new("fleet", MAX_QUEUED_REQUESTS);
     let scheduler = SchedulerHandle::new(scheduler_slot.clone(), published);
 
     let mut service = ControlService::build(config, network, &link);
@@ -140,7 +137,7 @@ pub(super) fn build(
     let fleet_events = subscriptions(server_events(), &discovery_slot);
     let fleet_links = tracker::fleet_links(config, network, fleet_events.clone(), &mut fleet_link_children);
     let network_links: Vec<_> = fleet_networks::monitored(config)
-        .map(|further| further.connect(network, fleet_events.clone(), &mut fleet_link_children))
+        .map(|fleet_network| fleet_network.connect(network, fleet_events.clone(), &mut fleet_link_children))
         .collect();
     service.serve_operators(config, fleet_links.first());
     // A link that doesn't use JetStream would not notice that its broker has lost its peers.
@@ -158,7 +155,7 @@ pub(super) fn build(
         claims: cluster::claims(config, claims_link, &control, &scheduler, recorder.clone()),
     };
 
-    // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
+    // Only active if HashiCorp Vault signs the servers' certificates.
     let pki = PkiWatch::default();
     let digest =
         Arc::new(RevisionDigest::new(config).with_rules(rules.clone()).with_providers(providers.clone()));
@@ -167,15 +164,16 @@ pub(super) fn build(
         vault: vault.clone(),
         digest: Arc::clone(&digest),
         credential_files: tracker::credential_files(config),
-        network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
+        network_credentials: fleet_networks::monitored(config)
+            .map(|fleet_network| fleet_network.credentials())
+            .collect(),
         pki: pki.clone(),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
         peers: super::service::peers(config, &service.link),
     };
 
-    // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
-    // kept in a bucket for all instances.
+    // The servers' records and their host key bindings can be kept in a bucket for all instances.
     let store_link = fleet_links.first().unwrap_or(claims_link);
     let shared = config.canary.shared.then(|| tracker::shared_store(config, store_link));
     let admissions = tracker::admissions(config, shared.as_ref(), &journal, &recorder);
@@ -183,7 +181,6 @@ pub(super) fn build(
     let attempt = Arc::new(settings::attempt(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
     let programs = site_programs(config, &helper, &providers);
-    // It predicts from stored facts what a running server would get if it were provisioned again.
     let preflight_checker = preflight_checker(
         config,
         BrokerAccess { network, link: Some(link.clone()) },
@@ -219,7 +216,7 @@ pub(super) fn build(
         servers: config.fleet.is_some().then(|| running_servers(&fleet_links)),
         networks: network_links
             .iter()
-            .map(|further| (further.name.clone(), running_servers(&further.links)))
+            .map(|fleet_network| (fleet_network.name.clone(), running_servers(&fleet_network.links)))
             .collect(),
         directory: Arc::new(config.network_directory()),
         scheduler: Arc::new(scheduler.clone()),
@@ -265,8 +262,8 @@ pub(super) fn build(
     // Discovered servers go to the scheduler or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&scheduler);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &tracker);
-    let further_links = network_links.iter().flat_map(|further| &further.links);
-    for link in fleet_links.iter().chain(further_links).chain([&link]) {
+    let fleet_network_links = network_links.iter().flat_map(|fleet_network| &fleet_network.links);
+    for link in fleet_links.iter().chain(fleet_network_links).chain([&link]) {
         tracker.clear_clock_skew_on_answer(link);
     }
 
@@ -279,7 +276,6 @@ pub(super) fn build(
         discovery: discovery_slot,
     };
 
-    // They are started in this order, and stopped in the reverse one.
     let mut children: Vec<Box<dyn SupervisedChild>> = vec![
         Box::new(journal.owned(&recorder, unix_ms)),
         Box::new(metrics_keeper),
@@ -321,8 +317,12 @@ pub(super) fn build(
     })
 }
 
-fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
-    if elected { Recorder::in_election(&config.site, &config.identity) } else { Recorder::new(&config.site) }
+fn recorder(config: &Config, has_election: bool) -> Result<Recorder, MetricsError> {
+    if has_election {
+        Recorder::in_election(&config.site, &config.identity)
+    } else {
+        Recorder::new(&config.site)
+    }
 }
 
 /// Opens the journal in `state_dir`, before anything else starts, so that no attempt is started twice. Without
@@ -427,7 +427,7 @@ pub(super) fn build_link(
 
     let mut events = vec![subject::event(EventKind::Startup, &config.lifecycle_component)];
     events.extend(server_events());
-    // `lifecycle_component`, under which waiting servers announce themselves, may be `server` too.
+    // `lifecycle_component`, under which servers in provisioning mode announce themselves, may be `server` too.
     events.dedup();
     settings.events = subscriptions(events, discovery);
 
@@ -444,7 +444,10 @@ pub(super) fn build_link(
 /// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the
 /// server.
 fn server_events() -> Vec<String> {
-    vec![subject::event(EventKind::Startup, SERVER), subject::event(EventKind::Alive, SERVER)]
+    vec![
+        subject::event(EventKind::Startup, SERVER_COMPONENT),
+        subject::event(EventKind::Alive, SERVER_COMPONENT),
+    ]
 }
 
 fn subscriptions(subjects: Vec<String>, discovery: &Slot<Discoverer>) -> Vec<EventSubscription> {

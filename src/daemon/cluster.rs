@@ -20,15 +20,14 @@ use crate::api::{ClusterView, claims_view, election_view};
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
 
-/// Each second, an instance may take over up to 1/`TAKEOVER_DIVISOR` of `in_flight` hosts that another
-/// instance should have started with, but hasn't.
+/// Each second, an instance may take over up to `in_flight` / `TAKEOVER_DIVISOR` hosts that another instance should
+/// have started to provision.
 const TAKEOVER_DIVISOR: usize = 4;
 /// Timeout for the broker's reply to a claim request.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes part in the election and changes the run state when this instance becomes the leader or stops being
-/// it. `until` is the shared deadline of its leadership, which each renewal extends. The election is the one
-/// that the Choria Provisioner (the `peer`) uses.
+/// Takes part in the same election as Choria Provisioner, and changes the run state when this instance becomes the
+/// leader or stops being it. `until` is the deadline of its leadership, which each heartbeat extends.
 pub(crate) fn election(
     config: &Config,
     link: &LinkHandle,
@@ -60,7 +59,7 @@ pub(crate) fn claims(
             name: config.cluster.bucket.clone(),
             description: "Servers being provisioned, each claimed by one Quartermaster".to_owned(),
             ttl: config.cluster.ttl,
-            // 0 leaves the number to be chosen by whether the brokers are a cluster.
+            // With 0, the number depends on whether the brokers are a cluster.
             replicas: Some(config.cluster.replicas).filter(|count| *count > 0),
         },
         link: link.clone(),
@@ -96,7 +95,7 @@ impl ClusterActors {
         children
     }
 
-    /// With this, each provisioning attempt claims its host; `None` unless work is shared.
+    /// `None` unless instances share the work.
     pub(crate) fn claim_port(&self) -> Option<Arc<dyn ClaimPort>> {
         let claims = self.claims.clone()?;
         Some(Arc::new(claims))
@@ -113,7 +112,7 @@ impl ClusterActors {
 
     /// Whether this instance is the first of those that share the work, or shares it with nobody. The first
     /// one does what must only be done once, such as renewing the credentials of running servers.
-    pub(crate) fn is_first(&self, identity: &str) -> bool {
+    pub(crate) fn is_first_member(&self, identity: &str) -> bool {
         let Some(claims) = &self.claims else { return true };
         claims.snapshot().members.first().is_some_and(|first| first == identity)
     }

@@ -33,12 +33,11 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(15);
 /// timeout.
 const FIRST_ROUND_WITHIN: Duration = Duration::from_mins(3);
 /// How long to wait for refusals. A broker doesn't confirm the subscriptions that it accepts.
-const REFUSED_WITHIN: Duration = Duration::from_millis(300);
+const REFUSAL_WAIT: Duration = Duration::from_millis(300);
 /// Time between two checks of the connection state.
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
-/// What is wrong with connections that are up, each with its name.
-type LoginFindings = Vec<(&'static str, HealthProblem)>;
+type ConnectionProblems = Vec<(&'static str, HealthProblem)>;
 
 /// Result of a successful connection test.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -61,8 +60,8 @@ pub(crate) struct ConnectError {
     pub help: String,
 }
 
-/// Logs in once with the configured credentials, including those of `control` and `fleet`, and disconnects.
-pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFindings), ConnectError> {
+/// Connects once with the configured credentials, including those of `control` and `fleet`, and disconnects.
+pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, ConnectionProblems), ConnectError> {
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
             key: "site",
@@ -80,23 +79,23 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
         let fleet = tracker::fleet_links(config, network, Vec::new(), &mut children);
 
         let supervisor = Supervisor::launch(SupervisorSettings::default(), children, Arc::new(|_| ()));
-        let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
+        let report = check_connections(config, &link, control.as_ref(), fleet.first()).await;
 
-        tokio::time::sleep(REFUSED_WITHIN).await;
+        tokio::time::sleep(REFUSAL_WAIT).await;
         let connections = service::connections(config, &link, &fleet, control.as_ref());
-        let findings = connections.problems(quartermaster_common::clock::now().seconds());
+        let problems = connections.problems(quartermaster_common::clock::now().seconds());
 
         supervisor.stop(STOP_WITHIN).await;
         let report = report?;
         try_signing(config, &vault).await?;
-        Ok((report, findings))
+        Ok((report, problems))
     })
 }
 
 /// The result of connecting to one monitored entry of `fleet.networks`.
 pub(crate) struct NetworkCheck {
     pub name: NetworkName,
-    pub result: Result<(ConnectReport, LoginFindings), ConnectError>,
+    pub result: Result<(ConnectReport, ConnectionProblems), ConnectError>,
 }
 
 /// Connects to all monitored entries of `fleet.networks` at the same time, and disconnects.
@@ -119,15 +118,16 @@ pub(crate) fn network_checks(config: &Config) -> Vec<NetworkCheck> {
     })
 }
 
-async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFindings), ConnectError> {
-    let reports = try_join_all(network.links.iter().map(|link| connected(link, network.hints))).await?;
+async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, ConnectionProblems), ConnectError> {
+    let reports =
+        try_join_all(network.links.iter().map(|link| wait_until_connected(link, network.hints))).await?;
     let report = reports.into_iter().next().ok_or_else(|| ConnectError {
         key: network.section,
         what: "no collective is configured for this network".to_owned(),
         help: "set `collectives`".to_owned(),
     })?;
 
-    tokio::time::sleep(REFUSED_WITHIN).await;
+    tokio::time::sleep(REFUSAL_WAIT).await;
     let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
     let connections = BrokerConnections { links, announcements: String::new() };
     Ok((report, connections.problems(quartermaster_common::clock::now().seconds())))
@@ -162,27 +162,27 @@ async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), Connect
 
 /// Waits for each connection in turn, and checks the store in which instances share what they know about
 /// servers. The report is about the provisioning connection.
-async fn log_in(
+async fn check_connections(
     config: &Config,
     link: &LinkHandle,
     control: Option<&LinkHandle>,
     fleet: Option<&LinkHandle>,
 ) -> Result<ConnectReport, ConnectError> {
-    let mut report = connected(link, settings::provisioning_hints(config)).await?;
+    let mut report = wait_until_connected(link, settings::provisioning_hints(config)).await?;
 
     if let Some((link, fleet)) = fleet.zip(config.fleet.as_ref()) {
-        connected(link, settings::fleet_hints(config, fleet))
+        wait_until_connected(link, settings::fleet_hints(config, fleet))
             .await
             .map_err(|error| ConnectError { what: format!("fleet connection: {}", error.what), ..error })?;
     }
 
     if let Some(control) = control {
-        let hints = if config.control.has_login() {
+        let hints = if config.control.has_own_connection() {
             settings::control_hints(&config.control)
         } else {
             settings::provisioning_hints(config)
         };
-        connected(control, hints)
+        wait_until_connected(control, hints)
             .await
             .map_err(|error| ConnectError { what: format!("control connection: {}", error.what), ..error })?;
 
@@ -210,7 +210,7 @@ async fn log_in(
 }
 
 /// Waits until the link is connected, or until further attempts are pointless.
-async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectReport, ConnectError> {
+async fn wait_until_connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectReport, ConnectError> {
     let started = tokio::time::Instant::now();
     let no_hint = Hint { key: hints.address.key, help: "" };
     let error = |what, hint: Hint| ConnectError { key: hint.key, what, help: hint.help.to_owned() };
@@ -287,7 +287,7 @@ impl ControlClient {
         network: &NetworkAccess,
         timeout: Duration,
     ) -> Result<Self, BrokerUnreachable> {
-        let (link, vault) = if config.control.has_login() {
+        let (link, vault) = if config.control.has_own_connection() {
             (settings::control_link(config), settings::control_vault(config))
         } else {
             // Don't use the instance's inbox: its replies are not for this client.
@@ -312,7 +312,7 @@ impl ControlClient {
             Supervisor::launch(SupervisorSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
 
         let client = Self { link, supervisor };
-        match client.connected(timeout).await {
+        match client.wait_until_connected(timeout).await {
             Ok(()) => Ok(client),
             Err(why) => {
                 client.close().await;
@@ -321,7 +321,7 @@ impl ControlClient {
         }
     }
 
-    async fn connected(&self, timeout: Duration) -> Result<(), BrokerUnreachable> {
+    async fn wait_until_connected(&self, timeout: Duration) -> Result<(), BrokerUnreachable> {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
             match self.link.snapshot().state {

@@ -25,7 +25,7 @@ use crate::config::{FleetConfig, NetworkConfig};
 /// A monitored entry of `fleet.networks`, with the sections from which it inherits.
 pub(crate) struct MonitoredNetwork<'c> {
     pub name: NetworkName,
-    own: &'c NetworkConfig,
+    entry: &'c NetworkConfig,
     fleet: &'c FleetConfig,
     config: &'c Config,
 }
@@ -33,7 +33,7 @@ pub(crate) struct MonitoredNetwork<'c> {
 /// The connections to one such network, one for each collective.
 pub(super) struct NetworkLinks {
     pub name: NetworkName,
-    /// Its section of the configuration, which names it in logs and findings.
+    /// Its section of the configuration, which names it in logs and in the health summary.
     pub section: &'static str,
     pub hints: ConnectHints,
     pub links: Vec<LinkHandle>,
@@ -41,38 +41,38 @@ pub(super) struct NetworkLinks {
 
 pub(crate) fn monitored(config: &Config) -> impl Iterator<Item = MonitoredNetwork<'_>> {
     config.fleet.iter().flat_map(move |fleet| {
-        fleet.monitored_networks().map(move |(name, own)| MonitoredNetwork { name, own, fleet, config })
+        fleet.monitored_networks().map(move |(name, entry)| MonitoredNetwork { name, entry, fleet, config })
     })
 }
 
 pub(super) fn declared(config: &Config) -> DeclaredNetworks {
     DeclaredNetworks {
         directory: Arc::new(config.network_directory()),
-        monitored: monitored(config).map(|network| (network.name.clone(), network.known())).collect(),
+        monitored: monitored(config).map(|network| (network.name.clone(), network.known_network())).collect(),
     }
 }
 
 /// Names of actors and configuration keys live as long as the process.
-fn permanent(text: String) -> &'static str {
+fn leak_name(text: String) -> &'static str {
     text.leak()
 }
 
 impl MonitoredNetwork<'_> {
     pub(crate) fn collectives(&self) -> &[String] {
-        if self.own.collectives.is_empty() { &self.fleet.collectives } else { &self.own.collectives }
+        if self.entry.collectives.is_empty() { &self.fleet.collectives } else { &self.entry.collectives }
     }
 
     /// The name in its own client certificate, with which servers in this network see our requests.
     pub(crate) fn certname(&self) -> Option<String> {
-        own_certificate(self.own.certificate.as_ref()?)?.common_name
+        own_certificate(self.entry.certificate.as_ref()?)?.common_name
     }
 
     fn key(&self, name: &str) -> &'static str {
-        permanent(format!("{}.{name}", self.name.section()))
+        leak_name(format!("{}.{name}", self.name.section()))
     }
 
     fn vault(&self) -> VaultSettings {
-        let own = self.own;
+        let entry = self.entry;
         let mut settings = settings::fleet_vault(self.config, self.fleet);
 
         let replace = |file: &mut _, by: &Option<_>| {
@@ -83,17 +83,17 @@ impl MonitoredNetwork<'_> {
         match &mut settings.security {
             Security::Insecure => {}
             Security::File { certificate, key, ca } => {
-                replace(certificate, &own.certificate);
-                replace(key, &own.key);
-                replace(ca, &own.ca);
+                replace(certificate, &entry.certificate);
+                replace(key, &entry.key);
+                replace(ca, &entry.ca);
                 settings.certname = self.certname().unwrap_or(settings.certname);
             }
             Security::Choria { token_file, seed_file, tls } => {
-                replace(token_file, &own.token_file);
-                replace(seed_file, &own.seed_file);
-                tls.certificate = own.certificate.clone().or(tls.certificate.take());
-                tls.key = own.key.clone().or(tls.key.take());
-                tls.ca = own.ca.clone().or(tls.ca.take());
+                replace(token_file, &entry.token_file);
+                replace(seed_file, &entry.seed_file);
+                tls.certificate = entry.certificate.clone().or(tls.certificate.take());
+                tls.key = entry.key.clone().or(tls.key.take());
+                tls.ca = entry.ca.clone().or(tls.ca.take());
                 if tls.ca.is_some() {
                     settings.tls = TlsMode::Verify;
                 }
@@ -102,10 +102,10 @@ impl MonitoredNetwork<'_> {
         settings
     }
 
-    fn known(&self) -> KnownNetwork {
+    fn known_network(&self) -> KnownNetwork {
         let addresses =
-            self.own.addresses().iter().map(|address| (address.host().to_owned(), address.port()));
-        let token = self.own.token_file.as_ref().or(self.fleet.token_file.as_ref());
+            self.entry.addresses().iter().map(|address| (address.host().to_owned(), address.port()));
+        let token = self.entry.token_file.as_ref().or(self.fleet.token_file.as_ref());
 
         self.vault()
             .network()
@@ -117,7 +117,7 @@ impl MonitoredNetwork<'_> {
     fn hints(&self) -> ConnectHints {
         let hint = |name, help: &str| {
             let key = self.key(name);
-            Hint { key, help: permanent(format!("`{key}` {help}")) }
+            Hint { key, help: leak_name(format!("`{key}` {help}")) }
         };
         let login = if self.fleet.token_file.is_some() {
             hint("token_file", "must be a valid client token of this network's issuer")
@@ -141,10 +141,10 @@ impl MonitoredNetwork<'_> {
         children: &mut Vec<Box<dyn SupervisedChild>>,
     ) -> NetworkLinks {
         let name = &self.name;
-        let section = permanent(name.section());
+        let section = leak_name(name.section());
         let hints = self.hints();
 
-        let vault = VaultSettings { position: permanent(format!("network.{name}.vault")), ..self.vault() };
+        let vault = VaultSettings { position: leak_name(format!("network.{name}.vault")), ..self.vault() };
         let (vault, keeper) = vault.supervised(VaultEnvironment::system());
         children.push(Box::new(keeper));
         let parts = access.link_parts(Arc::new(vault), service::log_changes(section));
@@ -152,8 +152,8 @@ impl MonitoredNetwork<'_> {
         let mut links = Vec::new();
         for collective in self.collectives() {
             let settings = LinkSettings {
-                position: permanent(format!("network.{name}.link_{collective}")),
-                servers: Servers::List(self.own.addresses().to_vec()),
+                position: leak_name(format!("network.{name}.link_{collective}")),
+                servers: Servers::List(self.entry.addresses().to_vec()),
                 hints,
                 // Only the first link subscribes, so that each event arrives once.
                 events: std::mem::take(&mut events),
@@ -171,7 +171,7 @@ impl MonitoredNetwork<'_> {
     pub(super) fn credentials(&self) -> NetworkCredentials {
         NetworkCredentials {
             section: self.name.section(),
-            own: self.own.clone(),
+            entry: self.entry.clone(),
             files: self.vault().credential_files(),
         }
     }
@@ -181,10 +181,10 @@ impl MonitoredNetwork<'_> {
         let now = clock::now();
         let mut found = Vec::new();
 
-        if let Some((token, seed)) = self.own.token_file.as_ref().zip(self.own.seed_file.as_ref()) {
+        if let Some((token, seed)) = self.entry.token_file.as_ref().zip(self.entry.seed_file.as_ref()) {
             found.extend(examine_fleet(token, seed, false, now));
         }
-        if self.own.certificate.is_some() || self.own.ca.is_some() {
+        if self.entry.certificate.is_some() || self.entry.ca.is_some() {
             let vault = self.vault();
             let mut tls_only = VaultSettings { tls: vault.tls, ..VaultSettings::new(&vault.certname) };
             match vault.security {
@@ -196,7 +196,7 @@ impl MonitoredNetwork<'_> {
         }
 
         let in_own_section = |fault: VaultFault| {
-            let name = Some(last_part(fault.key)).filter(|name| self.own.sets_credential(name))?;
+            let name = Some(last_part(fault.key)).filter(|name| self.entry.sets_credential(name))?;
             let key = self.key(name);
             Some(VaultFault { key, message: fault.message.replace(fault.key, key), ..fault })
         };
@@ -212,7 +212,7 @@ fn last_part(key: &str) -> &str {
 /// Reads when the credentials of one network expire.
 pub(super) struct NetworkCredentials {
     section: String,
-    own: NetworkConfig,
+    entry: NetworkConfig,
     files: Vec<CredentialFile>,
 }
 
@@ -220,7 +220,7 @@ impl NetworkCredentials {
     pub(super) fn read(&self) -> impl Iterator<Item = OwnCredential> {
         self.files.iter().filter_map(CredentialFile::read).filter_map(|OwnCredential { key, expires }| {
             let name = last_part(&key);
-            let is_own = key.starts_with("plugin.security.") && self.own.sets_credential(name);
+            let is_own = key.starts_with("plugin.security.") && self.entry.sets_credential(name);
             is_own.then(|| OwnCredential { key: format!("{}.{name}", self.section), expires })
         })
     }

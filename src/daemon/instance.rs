@@ -90,8 +90,8 @@ impl Daemon {
             tracing::warn!(component = "app", ?abandoned, "some internal components did not stop in time");
         }
 
-        // This process adopts the *orphans* that its child programs leave behind, and kills them. Those of
-        // providers may have become our children only now. This call blocks, but nothing else is left to do.
+        // Processes that providers left behind may have become our children only now. This call blocks, but nothing
+        // else is left to do.
         parts.orphans.sweep();
         tracing::info!(component = "app", "stopped");
         exit

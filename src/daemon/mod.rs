@@ -96,8 +96,7 @@ pub enum AppError {
 
 /// Runs the provisioner until a signal, a drain or a fatal error ends it. Logging must be set up already.
 ///
-/// If the caller has already read the rules that decide what servers get, their inventory of
-/// servers is not read a second time.
+/// A caller that has already read the rules passes them, so that their inventory is not read a second time.
 pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
     let unsupported = unsupported_peers(config);
     for problem in &unsupported {

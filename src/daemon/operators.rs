@@ -2,13 +2,13 @@
 //!
 //! A Choria broker can't revoke credentials, and with certificates it lets every client and server use every subject.
 //! So the instance decides: each operator shares a key with it, which encrypts and authenticates requests and replies.
-//! A message only opens with the same key and the same *context*, a text that binds a request to its verb and
+//! A message only opens with the same key and the same *context*, a text that binds a request to its operation and
 //! addressee, and a reply to its request. Readers may only send queries; admins may also send commands, which change
 //! something.
 //!
-//! The file of operators is read for each request, so a removed operator is refused at once. `seen` keeps the
-//! ID of a request for longer than its time is accepted, which stops replays. It is lost at a restart, so
-//! commands that are dated before `started` are refused too.
+//! The file of operators is read for each request, so a removed operator is refused at once. The ID of a request is
+//! remembered for longer than its timestamp is accepted, which stops replays. The IDs are lost at a restart, so
+//! commands that are dated before the start are refused too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -34,10 +34,10 @@ use crate::config::settings::Config;
 pub(crate) const REQUESTS: &str = "quartermaster_operators";
 /// The first word of the subjects of replies.
 pub(crate) const REPLIES: &str = "_INBOX_quartermaster";
-/// How far the clocks of an operator and an instance may differ, in milliseconds.
-const MAX_AGE: u64 = 5 * 60 * 1000;
+/// How far the clocks of an operator and an instance may differ.
+const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 /// More than encryption adds to a reply, in bytes.
-const OVERHEAD: usize = 64;
+const ENCRYPTION_OVERHEAD: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -163,15 +163,14 @@ pub(crate) fn admin_callers(config: &Config) -> Vec<String> {
     admin_list(config).and_then(|list| (list.read)(&list.path).ok()).unwrap_or_default()
 }
 
-/// Passes on the requests that their operators may send.
+/// Passes a request on if it comes from an operator whose role allows it.
 pub(super) struct OperatorGate {
     file: PathBuf,
     instance: String,
     responder: ControlResponder,
-    /// Unix milliseconds.
-    started: i64,
+    started_ms: i64,
     /// The IDs and times of recent requests.
-    seen: Mutex<HashMap<String, i64>>,
+    recent_requests: Mutex<HashMap<String, i64>>,
     /// Why the file could not be used for the last request.
     file_error: Mutex<Option<String>>,
 }
@@ -182,8 +181,8 @@ impl OperatorGate {
             file,
             instance,
             responder,
-            started: now_ms(),
-            seen: Mutex::default(),
+            started_ms: now_ms(),
+            recent_requests: Mutex::default(),
             file_error: Mutex::default(),
         });
         Arc::new(move |request| {
@@ -237,7 +236,7 @@ impl OperatorGate {
 
         // The previous process may have carried out a command from before the start.
         let is_command = find_operation(request.endpoint)?.kind == EndpointKind::Command;
-        let is_stale = now_ms().abs_diff(time) > MAX_AGE || (is_command && time < self.started);
+        let is_stale = now_ms().abs_diff(time) > MAX_CLOCK_SKEW_MS || (is_command && time < self.started_ms);
 
         let reply = if is_stale {
             self.refusal(
@@ -258,8 +257,8 @@ impl OperatorGate {
                 fields.insert("who".to_owned(), name.into());
             }
             let payload = Value::from(fields).to_string().into();
-            // `most` is the largest reply that the broker accepts, so room is left for the encryption.
-            let most = request.most.saturating_sub(OVERHEAD);
+            // The broker limits the size of a reply, so room is left for the encryption.
+            let most = request.most.saturating_sub(ENCRYPTION_OVERHEAD);
             self.responder.respond(EndpointRequest { payload, most, ..request }).await
         };
 
@@ -275,10 +274,10 @@ impl OperatorGate {
     /// replay.
     fn remember_request(&self, id: &str, time: i64) -> bool {
         let now = now_ms();
-        let mut seen = self.seen.lock();
+        let mut recent_requests = self.recent_requests.lock();
         // An older request is refused for its time, so its ID is no longer needed.
-        seen.retain(|_, time| now.abs_diff(*time) <= 2 * MAX_AGE);
-        seen.insert(id.to_owned(), time).is_none()
+        recent_requests.retain(|_, time| now.abs_diff(*time) <= 2 * MAX_CLOCK_SKEW_MS);
+        recent_requests.insert(id.to_owned(), time).is_none()
     }
 
     fn refusal(&self, message: &str) -> EndpointReply {

@@ -1,4 +1,4 @@
-//! Creates the [`PreflightChecker`], for an instance or for a command that tries other rules or another helper.
+//! Creates the [`PreflightChecker`], for an instance or for a command that previews other rules or another helper.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> Snapsh
     SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.canary.shared)
 }
 
-/// What a preflight check asks about each server.
+/// What produces each server's configuration in a preflight check.
 pub(crate) struct SiteDecider {
     pub rules: Option<Arc<Rules>>,
     pub programs: ExternalPrograms,
@@ -47,14 +47,14 @@ pub(super) fn site_programs(
         .with_all_providers(providers.to_vec())
 }
 
-/// How a preflight check sees where a server's brokers lead.
+/// Lets a preflight check find out whether the brokers in a server's provisioning.jwt are ours.
 pub(super) struct BrokerAccess<'a> {
     pub network: &'a NetworkAccess,
     /// The link to servers in provisioning mode.
     pub link: Option<LinkHandle>,
 }
 
-/// `bindings` looks up which machine owns a name, on sites that check this (`admission`).
+/// `bindings` is `None` unless the deployment uses admission.
 pub(super) fn preflight_checker(
     config: &Config,
     BrokerAccess { network, link }: BrokerAccess<'_>,

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use crate::daemon::trace::{TraceError, TraceFile};
 
-/// Creates the providers of an instance.
 pub(super) struct ProviderFactory {
     pub recorder: Recorder,
     /// Cleans up the processes that child programs leave behind.

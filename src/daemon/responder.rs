@@ -1,7 +1,7 @@
 //! The control service: its endpoints, and the handler of their requests.
 //!
-//! Commands such as `quartermaster status` reach an instance through this NATS service. Each endpoint stands
-//! for a verb, which `crate::api` defines and carries out.
+//! Commands such as `quartermaster status` reach an instance through this NATS service. Each endpoint stands for an
+//! operation, which `crate::api` defines and carries out.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -41,8 +41,8 @@ pub(crate) fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
     OPERATIONS.iter().filter(|operation| operation.is_endpoint).map(endpoint).collect()
 }
 
-/// Handles requests for one instance. It is created before the [`ApiContext`], through which verbs reach the
-/// running actors; until it has that, it replies that the instance is busy.
+/// Handles requests for one instance. It is created before the [`ApiContext`], through which operations reach the
+/// running actors. Until it has that context, it replies that the instance is busy.
 #[derive(Clone)]
 pub(crate) struct ControlResponder {
     instance: Arc<str>,
@@ -56,7 +56,7 @@ impl ControlResponder {
 
     /// Starts to answer requests.
     pub(crate) fn open(&self, api: Arc<ApiContext>) {
-        // Fails if it is already set, which can only be to the same instance's operator.
+        // This only fails if the context is already set, and an instance has only one.
         let _ = self.api.set(api);
     }
 
@@ -69,7 +69,7 @@ impl ControlResponder {
         })
     }
 
-    /// Audits a command of this reader.
+    /// Audits a command that was refused because it came from a reader.
     pub(super) async fn note_refusal(&self, operation: &'static str, fields: &RequestFields, reader: &str) {
         if let Some(api) = self.api.get() {
             api.note_refusal(operation, fields, reader, Via::Message).await;

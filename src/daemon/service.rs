@@ -89,7 +89,7 @@ pub(super) fn link(
     daemon: &LinkHandle,
     children: &mut Vec<Box<dyn SupervisedChild>>,
 ) -> LinkHandle {
-    if !config.control.has_login() {
+    if !config.control.has_own_connection() {
         return daemon.clone();
     }
 
@@ -144,7 +144,7 @@ pub(super) fn connections(
 ) -> BrokerConnections {
     let mut links = vec![("provisioning", provisioning.clone())];
     links.extend(fleet.iter().map(|link| ("fleet", link.clone())));
-    if config.control.enabled && config.control.has_login() {
+    if config.control.enabled && config.control.has_own_connection() {
         links.extend(control.map(|link| ("control", link.clone())));
     }
 
@@ -154,7 +154,7 @@ pub(super) fn connections(
     }
 }
 
-/// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
+/// Changes are audited in `state_dir` and on the audit subject.
 pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHandle) -> Arc<ApiContext> {
     let link = parts.link.clone();
     let discovery = parts.slots.discovery.clone();

@@ -3,8 +3,7 @@
 //! An instance has up to three connections: for servers in provisioning mode, for running servers (`fleet`) and for
 //! operators (`control`). Each has a link, a vault, and *hints*, which say what to change when it can't connect.
 //!
-//! A `position` is an actor's name in the supervision tree. With `Security::File`, credentials are certificates, and
-//! with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
+//! With `Security::File`, credentials are certificates, and with `Security::Choria` they are tokens.
 
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -34,15 +33,14 @@ use crate::config::settings::Config;
 use crate::config::{Brokers, ClusterMode, ControlConfig, FleetConfig};
 
 /// A helper's provider process exits after being idle for this long.
-const IDLE_STOP: Duration = Duration::from_mins(5);
+const HELPER_IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Tells `preload.py` and `preload.rb` whether the `command` or the helper's `script` names the interpreter.
 const INTERPRETER_VARIABLE: &str = "X_PROVIDER_INTERPRETER";
 /// Concurrent requests on the control connection. It publishes audit records and little else.
-const CONTROL_CALLS: usize = 256;
+const MAX_CONTROL_REQUESTS: usize = 256;
 /// The file in `state_dir` that lists the issued server tokens.
-const ISSUED_TOKENS: &str = "issued-tokens.jsonl";
+const ISSUED_TOKENS_FILE: &str = "issued-tokens.jsonl";
 
-/// The settings of the roster.
 pub(crate) fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.canary.confirm_within, ..config.roster }
 }
@@ -88,7 +86,7 @@ fn own_brokers(config: &Config, network: &KnownNetwork) -> OwnBrokers {
     }
 
     if let Some(fleet @ FleetConfig { server: Some(Brokers(addresses)), .. }) = &config.fleet
-        && has_own_trust(fleet, network)
+        && fleet_shares_trust(fleet, network)
     {
         brokers.addresses.extend(addresses.iter().map(host_and_port));
     }
@@ -97,7 +95,7 @@ fn own_brokers(config: &Config, network: &KnownNetwork) -> OwnBrokers {
 
 /// Whether running servers are under the CA, or the issuer of tokens, that this instance's choria.cfg names.
 /// They are, unless `fleet` has both brokers of its own and a token from another issuer.
-fn has_own_trust(fleet: &FleetConfig, network: &KnownNetwork) -> bool {
+fn fleet_shares_trust(fleet: &FleetConfig, network: &KnownNetwork) -> bool {
     fleet.server.is_none() || fleet.token_file.as_ref().is_none_or(|token| network.shares_issuer_with(token))
 }
 
@@ -105,7 +103,7 @@ fn has_own_trust(fleet: &FleetConfig, network: &KnownNetwork) -> bool {
 /// anywhere.
 pub(crate) fn servers_join_own_network(config: &Config) -> bool {
     match &config.fleet {
-        Some(fleet) => has_own_trust(fleet, &network(config)),
+        Some(fleet) => fleet_shares_trust(fleet, &network(config)),
         None => config.rules.is_some(),
     }
 }
@@ -213,7 +211,7 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     settings.at_once = if settings.instances.get() == 1 { Some(workers) } else { None };
     settings.queue = max_attempts(config);
     settings.start = StartMode::Lazy;
-    settings.idle_stop = settings.idle_stop.or(Some(IDLE_STOP));
+    settings.idle_stop = settings.idle_stop.or(Some(HELPER_IDLE_TIMEOUT));
     settings
 }
 
@@ -344,7 +342,7 @@ pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     settings.inbox = Inbox::Plain;
     settings.require_tls = wants_tls;
     settings.hints = command_line_hints();
-    settings.max_pending = CONTROL_CALLS;
+    settings.max_pending = MAX_CONTROL_REQUESTS;
     settings
 }
 
@@ -395,7 +393,7 @@ pub(crate) fn vault(config: &Config) -> VaultSettings {
     settings.nats_credentials_key = "plugin.nats.credentials";
     settings.provisioning_token = config.attempt.token.clone();
     settings.previous_token = config.attempt.previous_token.clone();
-    settings.issued_tokens = config.state_dir.as_ref().map(|state| state.join(ISSUED_TOKENS));
+    settings.issued_tokens = config.state_dir.as_ref().map(|state| state.join(ISSUED_TOKENS_FILE));
 
     settings.threads = signing_threads(&config.security);
     // All attempts may need signatures at the same time, and none may be refused.

@@ -29,11 +29,11 @@ use crate::api::ApiContext;
 /// Running attempts have this long to finish before a signal ends them at their next safe point, and before a leader
 /// leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
-/// After that, reprovisioned servers have this long to get as far as the `configure` that rolls them back.
+/// After that, the attempts of reprovisioned servers have this long to send the `configure` that rolls them back.
 const ROLLBACK_WITHIN: Duration = Duration::from_secs(15);
 /// A leader waits this long for the reply to `configure` or `restart` before it hands over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Time to write the servers' changed records, which have their state, to the bucket that instances share.
+/// Time limit for writing the servers' changed records to the shared bucket.
 const SHARE_WITHIN: Duration = Duration::from_secs(2);
 /// Time between two log lines about an operator's drain.
 const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
@@ -89,7 +89,7 @@ impl Shutdown<'_> {
             tokio::select! {
                 signal = signals.next() => self.stop(signal, signals).await,
                 () = self.api.drain.cancelled() => self.drain(signals).await,
-                failed = self.failed() => failed,
+                failed = self.supervisor_failure() => failed,
             }
         };
         let mode = tokio::select! {
@@ -156,7 +156,7 @@ impl Shutdown<'_> {
     }
 
     async fn must_keep_leading(&self) -> bool {
-        // The successor would finish nothing during a pause, and nothing is held up.
+        // During an operator's pause, the successor would finish no attempt, and this leader delays nothing.
         if self.parts.control.state().paused.is_some_and(|pause| !pause.automatic) {
             return true;
         }
@@ -165,7 +165,7 @@ impl Shutdown<'_> {
     }
 
     /// Completes when the supervisor has ended.
-    async fn failed(&self) -> ShutdownMode {
+    async fn supervisor_failure(&self) -> ShutdownMode {
         let ended = self.supervisor.ended().await;
         fatal(self.log, &format!("the process cannot continue: {ended}"));
         ShutdownMode::Orderly(Exit::Failure)
@@ -180,7 +180,7 @@ impl Shutdown<'_> {
         tokio::select! {
             () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => self.stop(signal, signals).await,
-            failed = self.failed() => failed,
+            failed = self.supervisor_failure() => failed,
         }
     }
 
@@ -218,7 +218,7 @@ impl Shutdown<'_> {
                 tracing::warn!(component = "app", signal, "stopping immediately after a second signal");
                 ShutdownMode::Immediate
             }
-            failed = self.failed() => failed,
+            failed = self.supervisor_failure() => failed,
         }
     }
 
@@ -260,20 +260,21 @@ impl Shutdown<'_> {
 
 /// Provider steps are only in our journal, and a server that answers must not be left half configured.
 fn needs_this_instance(host: &HostView) -> bool {
-    is_in(host, &[Step::Before, Step::After, Step::Undo])
-        || (is_in(host, &[Step::Configure, Step::Restart]) && may_answer(host))
+    is_at_step(host, &[Step::Before, Step::After, Step::Undo])
+        || (is_at_step(host, &[Step::Configure, Step::Restart]) && may_still_answer(host))
 }
 
-/// A wait for the site ends with the put-back. One for a silent machine would only delay the stop.
+/// A wait for the helper or a provider step ends with the rollback. Waiting for a silent machine would only delay the
+/// stop.
 fn may_soon_be_configured(host: &HostView) -> bool {
-    is_in(host, &[Step::Helper, Step::Before, Step::After]) || may_answer(host)
+    is_at_step(host, &[Step::Helper, Step::Before, Step::After]) || may_still_answer(host)
 }
 
-fn is_in(host: &HostView, steps: &[Step]) -> bool {
+fn is_at_step(host: &HostView, steps: &[Step]) -> bool {
     steps.iter().any(|step| host.step.as_deref() == Some(step.name()))
 }
 
-fn may_answer(host: &HostView) -> bool {
+fn may_still_answer(host: &HostView) -> bool {
     host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN)
 }
 

@@ -48,22 +48,21 @@ pub(super) fn step_providers(
     Ok(Providers::new(handles))
 }
 
-/// Masks all values in a frame for the trace file. They come from a server's new configuration and from
-/// earlier steps, so any of them may be secret.
-/// `is_value` says whether `part` lies inside one of the [`VALUE_FIELDS`].
-fn mask_values(part: &mut Value, is_value: bool) {
+/// Masks all values in a frame for the trace file. They come from a server's new configuration and from earlier steps,
+/// so any of them may be secret.
+fn mask_values(part: &mut Value, is_in_value_field: bool) {
     match part {
         Value::Object(members) => {
             for (name, part) in members {
-                mask_values(part, is_value || VALUE_FIELDS.contains(&name.as_str()));
+                mask_values(part, is_in_value_field || VALUE_FIELDS.contains(&name.as_str()));
             }
         }
         Value::Array(items) => {
             for item in items {
-                mask_values(item, is_value);
+                mask_values(item, is_in_value_field);
             }
         }
-        Value::String(_) | Value::Number(_) if is_value => *part = "***".into(),
+        Value::String(_) | Value::Number(_) if is_in_value_field => *part = "***".into(),
         _ => {}
     }
 }

@@ -39,13 +39,11 @@ pub(crate) struct TracedFrame {
     pub provider: String,
     /// The sequence number of the provider's process.
     pub process: u64,
-    /// The sender of the frame.
     pub from: FrameSender,
     /// The frame as text, because providers may write invalid JSON.
     pub frame: String,
 }
 
-/// The sender of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum FrameSender {
@@ -64,12 +62,11 @@ impl TraceFile {
         Ok(Self { file: Arc::new(Mutex::new(Some(file))) })
     }
 
-    /// Returns the sink for the frames of one provider. `cover` can mask parts of a frame before it is
-    /// written.
+    /// Returns the sink for the frames of one provider.
     pub(crate) fn sink(
         &self,
         provider: &str,
-        cover: impl Fn(&str) -> String + Send + Sync + 'static,
+        mask: impl Fn(&str) -> String + Send + Sync + 'static,
     ) -> TraceSink {
         let trace = self.clone();
         let provider = provider.to_owned();
@@ -81,7 +78,7 @@ impl TraceFile {
                 provider: provider.clone(),
                 process: line.process,
                 from,
-                frame: cover(&line.frame),
+                frame: mask(&line.frame),
             };
             trace.append(&traced);
         })
@@ -92,7 +89,6 @@ impl TraceFile {
         let Ok(mut line) = serde_json::to_string(frame) else { return };
         line.push('\n');
 
-        // A panic of another writer doesn't invalidate the file.
         let mut file = self.file.lock();
         let Some(open) = file.as_mut() else { return };
         if let Err(error) = open.write_all(line.as_bytes()) {

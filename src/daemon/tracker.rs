@@ -62,8 +62,8 @@ pub(super) struct Instance {
     pub network_credentials: Vec<NetworkCredentials>,
     pub pki: PkiWatch,
     pub cluster: ClusterActors,
-    /// The connections without which no server can be provisioned: the one to waiting servers, and the one on
-    /// which instances claim servers for themselves.
+    /// The connections without which no server can be provisioned: the provisioning connection, and the one that
+    /// carries claims.
     pub connections: [LinkHandle; 2],
     /// `None` unless other instances can be asked.
     pub peers: Option<Arc<Peers>>,
@@ -94,7 +94,7 @@ impl InstancePort for Instance {
 
     fn renews(&self) -> bool {
         // Only one of the instances that share the work renews.
-        self.cluster.is_first(&self.identity)
+        self.cluster.is_first_member(&self.identity)
     }
 
     fn has_unprotecting_peer(&self) -> BoxFuture<'_, bool> {
@@ -116,7 +116,7 @@ pub(super) fn credential_files(config: &Config) -> Vec<CredentialFile> {
     let mut files = settings::vault(config).credential_files();
     let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
     files.extend(fleet.map(|path| CredentialFile::token("fleet.token_file", path)));
-    if config.control.has_login() {
+    if config.control.has_own_connection() {
         files.extend(settings::control_vault(config).credential_files());
     }
     files

@@ -1,8 +1,8 @@
-//! Connects the web listener with the [`ApiContext`], which executes requests such as `status` or `pause`. It
-//! also reads the listener's tokens for reading and for changes, and its certificate.
+//! Connects the web listener with the [`ApiContext`], which executes requests such as `status` or `pause`. It also
+//! reads the listener's tokens for reading and for changes, and its certificate.
 //!
-//! The certificate is reloaded during a TLS handshake if its files have changed. `current` always has a
-//! usable pair: if the new one can't be used, the error is logged once and the old one stays.
+//! The certificate is reloaded during a TLS handshake if its files have changed. If the new pair can't be used, the
+//! error is logged once and the old one stays in use.
 
 use std::fmt;
 use std::io::Read as _;
@@ -57,8 +57,6 @@ pub(super) fn serve(
         tls: tls.is_some(),
     };
 
-    // A verb is an operation such as `status`. In a cluster, those about servers also ask the other
-    // instances.
     let running = api.clone();
     let run: RunOperation = Arc::new(move |operation, fields| run_for_cluster(&running, operation, fields));
     let state = WebState { metrics, api: api.clone(), run, access };

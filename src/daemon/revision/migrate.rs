@@ -1,7 +1,7 @@
-//! The configuration as 0.3.0 and 0.4.0 hashed it: with all of their keys, also the unwritten ones.
+//! The configuration as 0.3.0 and 0.4.0 hashed it: with all of their keys, even those that the file doesn't set.
 //!
-//! `earlier.txt` has these keys in their order, each with its default as JSON, and never changes. A key without
-//! a default is a section, is required, or follows from other keys.
+//! `earlier.txt` has these keys in their order, each with its default as JSON, and never changes. A key without a
+//! default is a section, is required, or follows from other keys.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ const KEYS: &str = include_str!("earlier.txt");
 const NEW_IN_0_4: [&str; 5] =
     ["helper_dry_run", "renewal.put_back", "renewal.window", "steps.before.once", "steps.after.once"];
 /// The keys that were not hashed, in the order of their removal.
-const REMOVED: [&str; 12] = [
+const UNHASHED_KEYS: [&str; 12] = [
     "helper_dry_run",
     "identity",
     "files",
@@ -35,7 +35,7 @@ pub(super) fn settings(config: &Config, relevant: &Value) -> Vec<String> {
     for unknown_keys in [&[][..], &NEW_IN_0_4] {
         for is_sorted in [true, false] {
             let formula = Formula { unknown_keys, is_sorted };
-            if formula.knows("", relevant) {
+            if formula.has_all_keys("", relevant) {
                 texts.push(formula.text("", &shown, Some(&written)));
             }
         }
@@ -45,7 +45,7 @@ pub(super) fn settings(config: &Config, relevant: &Value) -> Vec<String> {
 
 struct Formula {
     unknown_keys: &'static [&'static str],
-    /// A program that was built together with the tests keeps the order of JSON members. Any other sorts them.
+    /// A binary that was built together with the tests keeps the order of JSON fields. Any other sorts them.
     is_sorted: bool,
 }
 
@@ -78,14 +78,16 @@ impl Formula {
     }
 
     /// Whether the release had all keys of this value. A change of any other would not show in its digest.
-    fn knows(&self, path: &str, value: &Value) -> bool {
+    fn has_all_keys(&self, path: &str, value: &Value) -> bool {
         if let Value::Array(items) = value {
-            return items.iter().all(|item| self.knows(path, item));
+            return items.iter().all(|item| self.has_all_keys(path, item));
         }
 
         let Some(keys) = self.keys(path, value) else { return true };
         let mut members = value.as_object().into_iter().flatten();
-        members.all(|(name, member)| keys.iter().any(|key| key.name == name && self.knows(key.path, member)))
+        members.all(|(name, member)| {
+            keys.iter().any(|key| key.name == name && self.has_all_keys(key.path, member))
+        })
     }
 
     /// The JSON of the value at `path`. `written` is the part of it that the file has.
@@ -105,15 +107,15 @@ impl Formula {
         };
 
         let mut members = Vec::new();
-        for key in self.hashed(keys) {
+        for key in self.hashed_keys(keys) {
             let written = written.and_then(|section| section.get(key.name));
             let text = match (written, key.default) {
                 (None, Some(default)) => default.to_owned(),
                 _ => self.text(key.path, shown.get(key.name).unwrap_or(&Value::Null), written),
             };
 
-            let is_left_out = key.name == "once" && text == "false";
-            if !is_left_out {
+            let is_omitted = key.name == "once" && text == "false";
+            if !is_omitted {
                 members.push(format!("{}:{text}", Value::from(key.name)));
             }
         }
@@ -121,8 +123,8 @@ impl Formula {
     }
 
     /// Those of a section's keys that were hashed, in that order.
-    fn hashed<'a>(&self, mut keys: Vec<Key<'a>>) -> Vec<Key<'a>> {
-        for removed in REMOVED {
+    fn hashed_keys<'a>(&self, mut keys: Vec<Key<'a>>) -> Vec<Key<'a>> {
+        for removed in UNHASHED_KEYS {
             if let Some(index) = keys.iter().position(|key| key.path == removed) {
                 keys.swap_remove(index);
             }

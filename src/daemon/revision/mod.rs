@@ -19,8 +19,8 @@ use serde_json::Value;
 
 use crate::config::settings::Config;
 
-/// Of larger files, size and modification time stand for the content.
-const MAX_HASHED: u64 = 4 << 20;
+/// For a larger file, its size and modification time are hashed instead of its content.
+const MAX_HASHED_BYTES: u64 = 4 << 20;
 /// Length of a revision's digest, in hexadecimal digits.
 const DIGEST_LENGTH: usize = 8;
 /// The keys that only say how an instance works, and how fast. They can't correct what servers get.
@@ -76,7 +76,7 @@ struct RevisionStamp {
 /// The digest of the configuration and the files that decide what servers get, which are read again when they
 /// change.
 pub(super) struct RevisionDigest {
-    /// The configuration as today's formula has it, and then as those of earlier releases do.
+    /// The settings to hash: first in the current format, then in those of earlier releases.
     settings: Vec<String>,
     /// The helper's arguments, which the view of the configuration hides.
     arguments: String,
@@ -133,7 +133,7 @@ impl RevisionDigest {
             rules_digest: self.rules.as_ref().map_or_default(|rules| rules.digest()),
         };
 
-        // A correction that is not loaded must not end a pause, or get the blame for the old code's losses.
+        // A change that is not loaded yet must not end a pause, or be blamed for servers that the old code has lost.
         let runs_old_code = || self.helper.as_ref().and_then(changed_code).is_some();
 
         let mut cached = self.cached.lock();
@@ -188,7 +188,7 @@ fn file_stamp(meta: Option<&Metadata>) -> FileStamp {
 /// What stands for a file in the digest: its content, unless it is too large or unreadable.
 fn bytes_to_hash(file: &Path, meta: Option<&Metadata>) -> Vec<u8> {
     if let Some(meta) = meta
-        && meta.len() > MAX_HASHED
+        && meta.len() > MAX_HASHED_BYTES
     {
         return format!("{} {}", meta.len(), meta.mtime()).into_bytes();
     }
