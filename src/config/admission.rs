@@ -11,9 +11,9 @@ use secrecy::ExposeSecret as _;
 use super::sections::ClusterMode;
 use crate::config::settings::Config;
 
-/// Minimum length of the secret, in characters. Servers can read what it has authenticated, and try to guess
-/// it.
-pub(super) const MIN_SECRET: usize = 16;
+/// Minimum length of the secret, in characters. Servers can read the data that it authenticates, and could try to guess
+/// it from that.
+pub(super) const MIN_SECRET_CHARS: usize = 16;
 
 impl Config {
     /// The settings by which machines get names: the section `admission`, or implicit ones that only protect the names
@@ -28,7 +28,8 @@ impl Config {
         (is_wanted && !self.lacks_shared_secret()).then(|| AdmissionSettings {
             new: NewNames::Anyone,
             machine_keys: AttestationRequirement::Optional,
-            // The last secret is the broker's password if that is usable. A section that is added later has the same.
+            // The last secret is the broker's password, if that is usable. An `admission` section that is added later
+            // defaults to the same secret.
             secret: self.facts_secrets.last().cloned().unwrap_or_default(),
             is_implicit: true,
             protects_names,
@@ -62,7 +63,7 @@ impl Config {
         {
             let what = format!(
                 "the names of servers are not protected, because the instances share no secret of at least \
-                 {MIN_SECRET} characters"
+                 {MIN_SECRET_CHARS} characters"
             );
             let help = "write the output of `openssl rand -hex 32` to a file, and set facts_key_file to a copy of it \
                 on every instance";
@@ -84,8 +85,7 @@ impl Config {
                 but neither feature is enabled";
             faults.error("admission", what, "set features.ed25519 or features.pki");
         }
-        // `staging.shared` makes instances share their records through JetStream, and the bindings with them.
-        // In a cluster, the section `fleet` turns it on.
+        // Instances only share their bindings with `staging.shared`. In a cluster, the section `fleet` turns it on.
         if !self.canary.shared && self.cluster.mode != ClusterMode::Off {
             let help = "add the section `fleet`, or set staging.shared";
             faults.error(
@@ -110,9 +110,9 @@ impl Config {
             },
         };
 
-        if self.canary.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
+        if self.canary.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET_CHARS {
             let what = format!(
-                "instances that share host key bindings need a secret of at least {MIN_SECRET} characters"
+                "instances that share host key bindings need a secret of at least {MIN_SECRET_CHARS} characters"
             );
             let help = "write the output of `openssl rand -hex 32` to a file, and set admission.key_file to a copy \
                 of it on every instance";

@@ -14,8 +14,8 @@ const PRIVILEGED_ENDINGS: [&str; 2] = [".privileged.mcollective", ".privileged.c
 
 /// The caller's name for this certificate. `derived` is the name that Choria derives from the user.
 ///
-/// The user of a service is rarely in its certificate, and neither are the identities of instances that
-/// share one.
+/// A certificate rarely has the name of the service's user. Nor does it have the identities of several instances that
+/// share it.
 pub(super) fn certified_name<'a>(own: &'a CertificateFacts, derived: &'a str, identity: &'a str) -> &'a str {
     if own.has_name(derived) {
         return derived;

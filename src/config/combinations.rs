@@ -27,11 +27,10 @@ use crate::environment::SystemContext;
 /// By default, this many servers are provisioned at once for each helper that may run.
 const IN_FLIGHT_PER_WORKER: usize = 32;
 /// Maximum length of `control.subject_prefix`, which leaves room for the rest of a subject.
-const MAX_PREFIX: usize = 100;
-/// A shorter secret is not masked, in bytes. It would match parts of ordinary words, and so be revealed.
-const MIN_MASKED: usize = 4;
-/// Maximum number of `web.names`.
-const MAX_NAMES: usize = 64;
+const MAX_PREFIX_BYTES: usize = 100;
+/// A secret with fewer bytes is not masked. It would match parts of ordinary words, and so be revealed.
+const MIN_MASKED_BYTES: usize = 4;
+const MAX_WEB_NAMES: usize = 64;
 
 impl Config {
     /// Checks all keys of the YAML file, and fills in what depends on other keys or the machine.
@@ -61,7 +60,7 @@ impl Config {
         self.check_retry(faults);
         self.control.check(self.choria_insecure, faults);
         self.complete_cluster(faults);
-        self.complete_tracker(faults);
+        self.complete_fleet(faults);
         self.complete_admission(faults);
         self.complete_facts_key(faults);
         self.complete_listen(faults);
@@ -80,7 +79,7 @@ impl Config {
             .chain(self.admission.iter().map(|admission| &admission.secret))
             .chain(&self.facts_secrets)
             .map(ExposeSecret::expose_secret)
-            .filter(|secret| secret.len() >= MIN_MASKED);
+            .filter(|secret| secret.len() >= MIN_MASKED_BYTES);
         let mask = Mask::new(&secrets.map(Value::from).collect::<Vec<_>>());
 
         for provider in self.providers.values_mut() {
@@ -249,7 +248,7 @@ impl Config {
             cluster.mode = ClusterMode::Election;
         }
 
-        let has_control_connection = self.control.enabled && self.control.has_login();
+        let has_control_connection = self.control.enabled && self.control.has_own_connection();
         if cluster.connection == ClaimsConnection::Control && !has_control_connection {
             let help = "set control.server or control.credentials, or set this key to `provisioning`";
             faults.error("cluster.connection", "no separate control connection is configured", help);
@@ -265,7 +264,8 @@ impl Config {
     /// Combines `listen` with `monitor_port`.
     fn complete_listen(&mut self, faults: &mut Faults) {
         let port = self.monitor_port;
-        // Without any port, a loopback address gets a free one below, but no random port is opened to others.
+        // Without any port, a loopback address gets a free port below. Other addresses don't, so that no random port is
+        // opened to the network.
         let is_open = |address: &std::net::SocketAddr| address.port() == 0 && !address.ip().is_loopback();
         if port == 0 && matches!(&self.listen, Some(ListenAddress::At(address)) if is_open(address)) {
             faults.warning(
@@ -316,10 +316,10 @@ impl Config {
     /// instance's identity is always one of them.
     fn complete_web(&mut self, faults: &mut Faults) {
         let names = &mut self.web.names;
-        if names.len() > MAX_NAMES {
-            let what = format!("there are more than {MAX_NAMES} names");
+        if names.len() > MAX_WEB_NAMES {
+            let what = format!("there are more than {MAX_WEB_NAMES} names");
             faults.error("web.names", what, "only list the names that people use");
-            names.truncate(MAX_NAMES);
+            names.truncate(MAX_WEB_NAMES);
         }
 
         for (index, name) in names.iter().enumerate() {
@@ -373,7 +373,6 @@ impl Config {
     }
 }
 
-/// Whether this can be the name of a Unix user or group.
 fn is_account_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     !name.is_empty() && !name.starts_with('-') && name.bytes().all(is_allowed)
@@ -387,7 +386,7 @@ impl ControlConfig {
                 && token.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'*' | b'>' | b'.'))
                 && !token.starts_with('$')
         };
-        if !prefix.split('.').all(is_token) || prefix.len() > MAX_PREFIX {
+        if !prefix.split('.').all(is_token) || prefix.len() > MAX_PREFIX_BYTES {
             let help = "use words separated by dots, without wildcards, white space or a leading `$`";
             faults.error("control.subject_prefix", format!("{prefix:?} is not a valid subject prefix"), help);
         }

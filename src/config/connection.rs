@@ -41,13 +41,13 @@ pub(crate) fn load_connection(
     let has_own_broker = config.as_ref().is_some_and(|config| config.control.server.is_some());
     let matters = |fault: &Fault| config.is_none() || concerns_connection(fault, has_own_broker);
 
-    let others = syntax_errors.unwrap_or_else(|| faults.errors().filter(|fault| !matters(fault)).count());
+    let other_errors =
+        syntax_errors.unwrap_or_else(|| faults.errors().filter(|fault| !matters(fault)).count());
     let faults = faults.only(matters);
-    (Loaded { config, faults }, others)
+    (Loaded { config, faults }, other_errors)
 }
 
-/// Whether a fault can affect how a command connects. `has_own_broker` means that `control.server` is set, so the
-/// command doesn't use choria.cfg.
+/// Whether a fault can affect how a command connects. A command with its own broker doesn't use choria.cfg.
 fn concerns_connection(fault: &Fault, has_own_broker: bool) -> bool {
     let Some(key) = &fault.key else { return true };
     match key.split(['.', '[']).next().unwrap_or_default() {
@@ -85,8 +85,8 @@ fn read_connection_part(file: &Path) -> Option<(Config, Faults)> {
 /// lines may belong to the connection. That includes `subject_prefix`, the key of `control` that selects which
 /// instances a command reaches.
 fn connection_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
-    const END: &str = "strict: true\n";
-    let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + END.len() + 1));
+    const STRICT_LINE: &str = "strict: true\n";
+    let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + STRICT_LINE.len() + 1));
 
     let mut is_kept = false;
     for line in text.lines() {
@@ -110,6 +110,6 @@ fn connection_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
     }
 
     // In a damaged file, an unknown key may be a mangled connection key, so make it an error.
-    part.push_str(END);
+    part.push_str(STRICT_LINE);
     Some(part)
 }

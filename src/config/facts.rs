@@ -7,11 +7,11 @@ use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_common::file::{SMALL_FILE, read_text};
 use secrecy::{ExposeSecret as _, SecretString};
 
-use super::admission::MIN_SECRET;
+use super::admission::MIN_SECRET_CHARS;
 use crate::config::settings::Config;
 
 fn is_long_enough(secret: &SecretString) -> bool {
-    secret.expose_secret().chars().count() >= MIN_SECRET
+    secret.expose_secret().chars().count() >= MIN_SECRET_CHARS
 }
 
 impl Config {
@@ -21,7 +21,7 @@ impl Config {
         let folder = self.folder();
         self.facts_key_file = self.facts_key_file.take().map(|file| folder.join(file));
 
-        // Admission has such a secret too. Without its `key_file`, that is just the broker's password.
+        // Without its `key_file`, the secret of admission is the broker's password, which comes next anyway.
         let of_admission = self.admission.as_ref().filter(|admission| admission.key_file.is_some());
         let secrets = [
             self.read_facts_key(faults),
@@ -42,7 +42,7 @@ impl Config {
         let file = self.facts_key_file.as_ref()?;
         let what = match read_text(file, SMALL_FILE).map(|text| SecretString::from(text.trim())) {
             Ok(secret) if is_long_enough(&secret) => return Some(secret),
-            Ok(_) => format!("the secret in {} has fewer than {MIN_SECRET} characters", file.display()),
+            Ok(_) => format!("the secret in {} has fewer than {MIN_SECRET_CHARS} characters", file.display()),
             Err(error) => format!("cannot read {}: {error}", file.display()),
         };
 

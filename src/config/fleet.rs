@@ -51,13 +51,14 @@ impl Config {
         if matches!(self.security, Security::Choria { .. }) { "choria" } else { "mcollective" }
     }
 
-    pub(super) fn complete_tracker(&mut self, faults: &mut Faults) {
+    pub(super) fn complete_fleet(&mut self, faults: &mut Faults) {
         self.check_canary_and_renewal(faults);
 
         let collective = self.default_collective();
         let Some(fleet) = &mut self.fleet else {
             self.refuse_keys_that_need_fleet(faults);
-            // A file with neither section, such as that of a Choria Provisioner, has not asked for pauses.
+            // A file with neither `fleet` nor `staging`, such as that of Choria Provisioner, has not asked for
+            // automatic pauses.
             self.canary.only_warns = !faults.is_set("staging");
             return;
         };
@@ -69,7 +70,7 @@ impl Config {
             self.renewal.rollback = true;
         }
 
-        // The provisioners of a cluster must agree on limits, pauses and expiry dates, so they share them.
+        // The instances of a cluster must agree on limits, pauses and expiry dates, so they share them.
         self.canary.shared |= self.cluster.mode != ClusterMode::Off;
         if fleet.collectives.is_empty() {
             fleet.collectives.push(collective.to_owned());
@@ -82,8 +83,6 @@ impl Config {
     }
 
     fn check_canary_and_renewal(&self, faults: &mut Faults) {
-        // Both limit how many restarted servers may not have been seen yet: `canary` at first, and
-        // `max_unconfirmed` at most.
         if self.canary.initial_limit > self.canary.max_unconfirmed && faults.is_set("staging.canary") {
             let help = "lower staging.canary, or raise staging.max_unconfirmed";
             faults.error("staging.canary", "it is greater than staging.max_unconfirmed", help);
@@ -127,7 +126,6 @@ impl Config {
                 help,
             );
         }
-        // A duplicate is a new machine that has the name of a running server.
         if self.duplicates != DuplicatePolicy::Allow {
             let help = "add the section `fleet`, see docs/renewal.md";
             faults.error(

@@ -42,7 +42,7 @@ const HEADER: &str = "\
 const WIDTH: usize = 120;
 
 /// A section or list of the default file whose keys are being written.
-struct Outer<'k> {
+struct EnclosingSection<'k> {
     path: &'k str,
     /// The indentation of its keys, in spaces.
     indent: usize,
@@ -54,7 +54,7 @@ struct Outer<'k> {
 /// The text that `quartermaster check --print-default` prints.
 pub(crate) fn default_file() -> String {
     let mut file = HEADER.to_owned();
-    let mut enclosing: Vec<Outer<'_>> = Vec::new();
+    let mut enclosing: Vec<EnclosingSection<'_>> = Vec::new();
     let mut previous_path = "";
     let mut keys = KEYS.iter().peekable();
 
@@ -95,7 +95,7 @@ pub(crate) fn default_file() -> String {
         let _ = write!(file, "{:indent$}{mark}{item}{name}:", "");
         if has_keys {
             let is_list = key.kind == "list";
-            enclosing.push(Outer { path: &key.path, indent: indent + 2, is_list, is_example });
+            enclosing.push(EnclosingSection { path: &key.path, indent: indent + 2, is_list, is_example });
         } else {
             write_value(&mut file, key);
         }

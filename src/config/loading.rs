@@ -65,7 +65,6 @@ pub(super) fn complete(
         config.choria_file = system.absolute(&choria);
         let has_identity = network::complete(&mut config, cfg, system, &mut faults);
         config.complete(system, &mut faults);
-        // Errors in settings that no enabled feature uses become warnings.
         config.excuse_unused(&mut faults);
         has_identity.then_some(config)
     } else {

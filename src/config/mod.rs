@@ -70,21 +70,21 @@ pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
     file.ancestors().take(2).all(is_own).then_some(file)
 }
 
-/// Why the default configuration can't be used, if it is for lack of rights. The default is the user's own
-/// file from `init`, or else that of the packaged service.
-pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
+/// Why the default configuration can't be used, if the user lacks permission for it. The default is the user's own file
+/// from `init`, or else that of the packaged service.
+pub(crate) fn why_default_is_inaccessible(system: &SystemContext<'_>) -> Option<String> {
     if initialised_file(system).is_some() {
         return None;
     }
 
     let user = user_name();
     let packaged = Path::new(PACKAGED_FILE);
-    // `how_to_read` only has advice if permissions deny access.
     if how_to_read(packaged).is_some() {
         return Some(format!("the user `{user}` has no permission to read {PACKAGED_FILE}: use sudo"));
     }
 
-    // A file from `init` can only be another user's here. In a closed directory, `exists` can't see it.
+    // At this point, a file from `init` can only be another user's. `exists` can't see it in a directory that this user
+    // may not enter.
     let local = system.absolute(Path::new(INITIALISED_FILE));
     let is_closed = local.parent().is_some_and(Path::is_dir) && how_to_read(&local).is_some();
     let is_foreign = is_closed || local.exists();

@@ -64,7 +64,7 @@ const PUPPET_SSL_DIR: &str = "/etc/puppetlabs/puppet/ssl";
 
 /// Derives settings from choria.cfg. A method that finds a fault reports it and returns a fallback, so that
 /// one run shows all faults.
-struct NetworkCheck<'a, 'e> {
+struct CfgChecker<'a, 'e> {
     cfg: &'a ChoriaCfg,
     system: &'a SystemContext<'e>,
     faults: &'a mut Faults,
@@ -77,7 +77,7 @@ pub(super) fn complete(
     system: &SystemContext<'_>,
     faults: &mut Faults,
 ) -> bool {
-    let mut check = NetworkCheck { cfg: &cfg, system, faults };
+    let mut check = CfgChecker { cfg: &cfg, system, faults };
     check.refuse_federation();
 
     let identity = check.identity();
@@ -101,7 +101,7 @@ impl Config {
     }
 }
 
-impl NetworkCheck<'_, '_> {
+impl CfgChecker<'_, '_> {
     fn refuse_federation(&mut self) {
         const KEY: &str = "plugin.choria.federation.collectives";
         let from_env = self.system.variable("CHORIA_FED_COLLECTIVE");
@@ -144,16 +144,16 @@ impl NetworkCheck<'_, '_> {
         Some(identity)
     }
 
-    /// The name in a protocol 1 caller ID. Puppet uses the user name even for root (`always_user`).
-    fn certname(&mut self, identity: &str, always_user: bool) -> String {
+    /// The name in a protocol 1 caller ID. Puppet uses the user name even for root.
+    fn certname(&mut self, identity: &str, uses_user_for_root: bool) -> String {
         if let Some(name) = self.system.variable("MCOLLECTIVE_CERTNAME") {
             return name;
         }
 
         let user = self.system.variable("USER");
         match user {
-            Some(user) if always_user || !self.system.is_root => format!("{user}.mcollective"),
-            None if always_user => {
+            Some(user) if uses_user_for_root || !self.system.is_root => format!("{user}.mcollective"),
+            None if uses_user_for_root => {
                 let what = "neither MCOLLECTIVE_CERTNAME nor USER is set, so the name of the client certificate is unknown";
                 self.faults.error("plugin.security.provider", what, "set MCOLLECTIVE_CERTNAME");
                 identity.to_owned()
@@ -172,14 +172,14 @@ impl NetworkCheck<'_, '_> {
 
         match self.cfg.text(KEY).unwrap_or("puppet") {
             "file" => {
-                let certificate = self.required("plugin.security.file.certificate");
+                let certificate = self.required_path("plugin.security.file.certificate");
                 let derived = self.certname(identity, false);
                 let certname = self.name_in_certificate(&certificate, derived, identity);
 
                 let security = Security::File {
                     certificate,
-                    key: self.required("plugin.security.file.key"),
-                    ca: self.required("plugin.security.file.ca"),
+                    key: self.required_path("plugin.security.file.key"),
+                    ca: self.required_path("plugin.security.file.ca"),
                 };
                 (security, certname)
             }
@@ -241,7 +241,7 @@ impl NetworkCheck<'_, '_> {
         Some((Security::File { certificate, key, ca }, certname))
     }
 
-    fn required(&mut self, key: &str) -> PathBuf {
+    fn required_path(&mut self, key: &str) -> PathBuf {
         let path = self.cfg.path(key);
         if path.is_none() {
             self.faults.error(key, "it is not set", "the security provider requires this file");
@@ -266,8 +266,8 @@ impl NetworkCheck<'_, '_> {
     }
 
     fn choria(&mut self) -> Security {
-        let token_file = self.required("plugin.security.choria.token_file");
-        let seed_file = self.required("plugin.security.choria.seed_file");
+        let token_file = self.required_path("plugin.security.choria.token_file");
+        let seed_file = self.required_path("plugin.security.choria.seed_file");
         Security::Choria { token_file, seed_file, tls: self.choria_tls() }
     }
 

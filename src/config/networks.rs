@@ -1,4 +1,4 @@
-//! Defines `fleet.networks`, the further broker networks of running servers, and checks it (docs/networks.md).
+//! Defines `fleet.networks`, the additional broker networks of running servers, and checks it (docs/networks.md).
 
 use std::path::PathBuf;
 
@@ -127,7 +127,7 @@ impl Config {
         self.declare_networks(&mut Faults::default())
     }
 
-    /// Reports each address that two networks have.
+    /// Reports each address that is listed in two networks.
     fn declare_networks(&self, faults: &mut Faults) -> NetworkDirectory {
         let Some(fleet) = &self.fleet else { return NetworkDirectory::default() };
         let mut directory = match (&fleet.server, &self.broker.servers) {

@@ -19,13 +19,13 @@ pub(crate) const DEFAULT_DENY_LIST: [&str; 4] =
 
 // limit: `cert_deny_list`: {} patterns
 const MAX_PATTERNS: usize = 1_000;
-/// Maximum number of patterns that take more than [`SMALL_PATTERN`] bytes when they are compiled.
+/// Maximum number of patterns that take more than [`MAX_SMALL_PATTERN_BYTES`] bytes when they are compiled.
 // limit: `cert_deny_list`: {} large patterns
 const MAX_LARGE_PATTERNS: usize = 50;
 // limit: `cert_deny_list`: a pattern is large above {bytes} compiled
-const SMALL_PATTERN: usize = 64 * 1024;
+const MAX_SMALL_PATTERN_BYTES: usize = 64 * 1024;
 /// How far to look for the end of `[:alpha:]`, `\p{Greek}` or `{1,3}`, in bytes.
-const LONGEST_NAME: usize = 64;
+const MAX_LOOKAHEAD: usize = 64;
 /// How much of an invalid pattern is quoted in its error, in bytes.
 const MAX_QUOTED: usize = 200;
 
@@ -84,7 +84,7 @@ fn is_large(node: &YamlNode) -> bool {
     let YamlValue::Text(pattern) = &node.value else { return false };
     let compiled = RegexBuilder::new(&escape_literals(&expand_quotes(pattern)))
         .case_insensitive(true)
-        .size_limit(SMALL_PATTERN)
+        .size_limit(MAX_SMALL_PATTERN_BYTES)
         .build();
     matches!(compiled, Err(regex::Error::CompiledTooBig(_)))
 }
@@ -180,7 +180,7 @@ fn escape_literals(pattern: &str) -> String {
     let mut position = Outside;
 
     while let Some(first) = rest.chars().next() {
-        let lookahead = rest.get(..rest.floor_char_boundary(LONGEST_NAME)).unwrap_or(rest);
+        let lookahead = rest.get(..rest.floor_char_boundary(MAX_LOOKAHEAD)).unwrap_or(rest);
         let mut length = first.len_utf8();
         let mut needs_escape = false;
 

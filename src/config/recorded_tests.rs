@@ -108,7 +108,7 @@ fn client_files_are_read_alike() {
         let mut expected = case["cfg"].as_object().unwrap().clone();
         let lines = choria_cfg::parse_lines(text).filter_map(|line| match line {
             choria_cfg::CfgLine::Item { key, value, .. } => Some((key, value)),
-            choria_cfg::CfgLine::Junk { .. } => None,
+            choria_cfg::CfgLine::Malformed { .. } => None,
         });
         let ours: BTreeMap<&str, &str> = lines.collect();
         for (key, value) in expected.remove("raw").unwrap().as_object().unwrap() {

@@ -1,7 +1,7 @@
 //! Checks the keys `rules` and `certificates`, and makes their paths absolute.
 //!
-//! With them, no helper is needed: rules produce the configuration, and Quartermaster gets its certificate signed by
-//! a local CA or by Vault.
+//! With them, no helper is needed: rules produce the configuration, and a local CA or Vault signs the servers'
+//! certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use crate::config::settings::Config;
 
 /// The file in the state directory that lists the issued certificates.
-const RECORD: &str = "issued-certificates.jsonl";
+const ISSUED_CERTIFICATES_FILE: &str = "issued-certificates.jsonl";
 
 impl Config {
     /// The directory of the YAML file, at which its relative paths begin.
@@ -34,7 +34,7 @@ impl Config {
     pub(super) fn complete_certificates(&mut self, faults: &mut Faults) {
         let folder = self.folder();
         let Some(certificates) = &mut self.vault.certificates else { return };
-        certificates.record = self.state_dir.as_ref().map(|state| state.join(RECORD));
+        certificates.record = self.state_dir.as_ref().map(|state| state.join(ISSUED_CERTIFICATES_FILE));
 
         check_certified_names(&certificates.names, faults);
 

@@ -93,8 +93,7 @@ section! {
 }
 
 impl ControlConfig {
-    /// True if control has a connection of its own.
-    pub const fn has_login(&self) -> bool {
+    pub const fn has_own_connection(&self) -> bool {
         self.server.is_some()
             || self.credentials.is_some()
             || self.user.is_some()

@@ -1,8 +1,6 @@
 //! Settings that no enabled feature uses. A mistake in one of them is a warning, unless `strict` is set.
 //!
-//! A provider is used if a step calls it, or if it is the helper. Faulty settings that could be used after
-//! all are removed: the undo of a step from before a restart would still run its provider, and renewal would
-//! still read the signing key.
+//! A provider is used if a step calls it, or if it is the helper.
 
 use quartermaster_common::config::Faults;
 use quartermaster_providers::provider::HELPER_PROVIDER;

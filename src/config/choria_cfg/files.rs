@@ -106,8 +106,8 @@ impl CfgReader<'_> {
             let file = folder.join(format!("{plugin}.cfg"));
             if file.exists() {
                 // As in Choria, only this file can change the settings that we use. The others are checked.
-                let applies = name == "choria.cfg";
-                self.read_file(&file, &format!("plugin.{plugin}."), applies);
+                let takes_effect = name == "choria.cfg";
+                self.read_file(&file, &format!("plugin.{plugin}."), takes_effect);
             } else {
                 let what = "this file is ignored, because its name does not end in .cfg";
                 self.faults.about_file(Severity::Warning, &folder.join(&name), None, what, "rename it");
@@ -115,9 +115,8 @@ impl CfgReader<'_> {
         }
     }
 
-    /// Reads a file, and puts `prefix` before each of its keys. Their values only take effect if `applies` is
-    /// set. Returns false if the file can't be read.
-    fn read_file(&mut self, file: &Path, prefix: &str, applies: bool) -> bool {
+    /// Reads a file, and puts `prefix` before each of its keys. Returns false if the file can't be read.
+    fn read_file(&mut self, file: &Path, prefix: &str, takes_effect: bool) -> bool {
         let Self { cfg, system, faults } = self;
         let text = match read_bytes(file, SMALL_FILE) {
             Ok(bytes) if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") => {
@@ -139,13 +138,13 @@ impl CfgReader<'_> {
 
         for line in parse_lines(&text) {
             match line {
-                // Choria's own programs read the same file, and lose this line too.
-                CfgLine::Junk { text: marked, place } | CfgLine::Item { key: marked, place, .. }
+                // Choria's own commands read the same file, and ignore this line too.
+                CfgLine::Malformed { text: marked, place } | CfgLine::Item { key: marked, place, .. }
                     if marked.starts_with(BYTE_ORDER_MARK) =>
                 {
                     warn_of_byte_order_mark(marked, file, place, faults);
                 }
-                CfgLine::Junk { text, place } => {
+                CfgLine::Malformed { text, place } => {
                     let what = if text.ends_with('=') {
                         "the key has no value; the line is ignored"
                     } else {
@@ -161,9 +160,9 @@ impl CfgReader<'_> {
                     faults.add_place(&full, file, value_place);
 
                     // A stray byte is harmless in a comment, or in a setting that only Choria uses.
-                    if applies && is_known(&full) && value.contains(char::REPLACEMENT_CHARACTER) {
+                    if takes_effect && is_known(&full) && value.contains(char::REPLACEMENT_CHARACTER) {
                         faults.error(&full, "the value is not UTF-8", "save the file as UTF-8");
-                    } else if applies && let Err(what) = cfg.set(&full, value, system) {
+                    } else if takes_effect && let Err(what) = cfg.set(&full, value, system) {
                         faults.warning(&full, what.to_string(), "");
                     }
 
@@ -246,8 +245,7 @@ pub(crate) enum CfgLine<'t> {
         place: TextPosition,
         value_place: TextPosition,
     },
-    /// A line without a key and value, which is ignored.
-    Junk {
+    Malformed {
         /// The trimmed line.
         text: &'t str,
         place: TextPosition,
@@ -285,7 +283,7 @@ pub(crate) fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
             Some((key, value)) => {
                 CfgLine::Item { key, value, place: position_of(key), value_place: position_of(value) }
             }
-            None => CfgLine::Junk { text: line, place: position_of(line) },
+            None => CfgLine::Malformed { text: line, place: position_of(line) },
         })
     })
 }

@@ -42,13 +42,12 @@ macro_rules! settings {
     ($( $(#[doc = $doc:literal])+ $name:literal: $kind:ident $(, $variable:literal)?; )+) => {
         /// All supported settings: name, type, environment variable and description.
         pub const SETTINGS: &[(&str, CfgKind, Option<&str>, &str)] = &[$(
-            ($name, CfgKind::$kind, first(&[$($variable)?]), concat!($($doc),+).trim_ascii()),
+            ($name, CfgKind::$kind, first_name(&[$($variable)?]), concat!($($doc),+).trim_ascii()),
         )+];
     };
 }
 
-/// Turns the optional variable of the macro into an `Option`.
-const fn first(names: &[&'static str]) -> Option<&'static str> {
+const fn first_name(names: &[&'static str]) -> Option<&'static str> {
     match names {
         [name, ..] => Some(*name),
         [] => None,

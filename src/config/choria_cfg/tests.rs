@@ -62,7 +62,7 @@ fn items(text: &str) -> Vec<(&str, &str)> {
     parse_lines(text)
         .filter_map(|line| match line {
             CfgLine::Item { key, value, .. } => Some((key, value)),
-            CfgLine::Junk { .. } => None,
+            CfgLine::Malformed { .. } => None,
         })
         .collect()
 }
