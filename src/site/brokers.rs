@@ -1,42 +1,40 @@
 //! Follows a change of the brokers, so that servers still find one and JetStream loses nothing.
 //!
-//! It compares the description that the files follow (`applied`) with the new one. A broker that is renamed
-//! keeps its keys, the operator's edits and its name in the cluster, and its former address stays valid.
+//! A broker that is renamed keeps its keys, the operator's edits and its name in the cluster, and its former address
+//! stays valid.
 //!
-//! Changes are only staged; the caller writes all of them at the end. `own_brokers` are those whose files the
-//! site has: all, or none if it has joined an existing network.
+//! Changes are only staged; the caller writes all of them at the end.
 
 use std::collections::BTreeMap;
 
 use quartermaster_actors::broker::ServerAddress;
 
-use super::description::{address, written};
+use super::description::{parse_address, host_and_port};
 use super::{Description, Site, SiteError};
 
 const BROKER_FILES: [&str; 7] =
     ["broker.conf", "broker.pem", "broker.key", "broker.seed", "broker.jwt", "ca.pem", "image.public"];
 
 impl Description {
-    /// Whether a server with these addresses finds a broker.
-    fn serves_one_of(&self, list: &[String]) -> bool {
-        list.iter().filter_map(|text| address(text).ok()).any(|known| {
+    fn is_reachable_at_any(&self, list: &[String]) -> bool {
+        list.iter().filter_map(|text| parse_address(text).ok()).any(|known| {
             // A former host name still leads to the renamed broker, but nothing listens on a former port.
-            let is_former = self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
-            is_former || self.brokers.contains(&known)
+            let is_former_name = self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
+            is_former_name || self.brokers.contains(&known)
         })
     }
 }
 
 impl Site {
     /// The address that this broker had before the change. `None` if it is new.
-    pub(super) fn predecessor(&self, broker: &ServerAddress) -> Option<&ServerAddress> {
+    pub(super) fn previous_address(&self, broker: &ServerAddress) -> Option<&ServerAddress> {
         let before = &self.applied.brokers;
         let was_renamed = |old: &&ServerAddress| self.description.former_brokers.get(old) == Some(broker);
         before.iter().find(|old| *old == broker).or_else(|| before.iter().find(was_renamed))
     }
 
     pub(super) fn removed_brokers(&self) -> Vec<ServerAddress> {
-        let kept: Vec<_> = self.description.brokers.iter().filter_map(|new| self.predecessor(new)).collect();
+        let kept: Vec<_> = self.description.brokers.iter().filter_map(|new| self.previous_address(new)).collect();
         self.applied.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
     }
 
@@ -47,16 +45,15 @@ impl Site {
         becomes_cluster || !self.removed_brokers().is_empty()
     }
 
-    /// The name of a broker in its cluster.
-    pub(super) fn member_name(&self, broker: &ServerAddress) -> String {
-        let known = self.history.members.get(&written(broker));
+    pub(super) fn name_in_cluster(&self, broker: &ServerAddress) -> String {
+        let known = self.history.members.get(&host_and_port(broker));
         known.cloned().unwrap_or_else(|| self.description.short_name(broker))
     }
 
     /// Checks the change, and stages the removal and the moves of the brokers' files.
     pub(super) fn update_brokers(&mut self) -> Result<(), SiteError> {
-        self.keep_servers_connected()?;
-        self.name_members();
+        self.update_known_broker_lists()?;
+        self.assign_cluster_names();
         if self.resets_storage() {
             // The count is part of the name of JetStream's directory, so the brokers get a new one.
             self.history.storage_resets += 1;
@@ -64,7 +61,7 @@ impl Site {
 
         for old in self.removed_brokers() {
             for file in BROKER_FILES {
-                let name = format!("{}/{file}", self.applied.folder_of(&old));
+                let name = format!("{}/{file}", self.applied.broker_subdirectory(&old));
                 self.files.remove(&name);
                 self.history.generated.remove(&name);
             }
@@ -72,15 +69,15 @@ impl Site {
         self.move_broker_files()
     }
 
-    /// Refuses a change after which a list of brokers that servers may have leads nowhere, unless it is
-    /// forced. Then records the new list.
-    fn keep_servers_connected(&mut self) -> Result<(), SiteError> {
+    /// Records the new list of brokers. Unless the change is forced, it is refused if a list that servers may still
+    /// have would no longer contain a reachable broker.
+    fn update_known_broker_lists(&mut self) -> Result<(), SiteError> {
         let mut lists = std::mem::take(&mut self.history.broker_lists);
-        let is_lost =
-            |list: &Vec<String>| self.applied.serves_one_of(list) && !self.description.serves_one_of(list);
+        let becomes_unreachable =
+            |list: &Vec<String>| self.applied.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list);
 
         if !self.is_forced
-            && let Some(list) = lists.iter().find(|list| is_lost(list))
+            && let Some(list) = lists.iter().find(|list| becomes_unreachable(list))
         {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because servers that only know {} would find no broker. To change a \
@@ -91,20 +88,20 @@ impl Site {
             )));
         }
 
-        lists.retain(|list| !is_lost(list));
-        lists.insert(self.description.brokers.iter().map(written).collect());
+        lists.retain(|list| !becomes_unreachable(list));
+        lists.insert(self.description.brokers.iter().map(host_and_port).collect());
         self.history.broker_lists = lists;
         Ok(())
     }
 
     /// Gives each broker a unique name in its cluster. Existing brokers keep theirs.
-    fn name_members(&mut self) {
+    fn assign_cluster_names(&mut self) {
         let mut members = BTreeMap::new();
         let mut new = Vec::new();
         for broker in self.description.own_brokers() {
-            match self.predecessor(broker).and_then(|old| self.history.members.get(&written(old))) {
+            match self.previous_address(broker).and_then(|old| self.history.members.get(&host_and_port(old))) {
                 Some(name) => {
-                    members.insert(written(broker), name.clone());
+                    members.insert(host_and_port(broker), name.clone());
                 }
                 None => new.push(broker),
             }
@@ -116,7 +113,7 @@ impl Site {
             while members.values().any(|taken| *taken == name) {
                 name.insert_str(0, "new-");
             }
-            members.insert(written(broker), name);
+            members.insert(host_and_port(broker), name);
         }
         self.history.members = members;
     }
@@ -125,21 +122,21 @@ impl Site {
     fn move_broker_files(&mut self) -> Result<(), SiteError> {
         let mut moves = Vec::new();
         for broker in self.description.own_brokers() {
-            let Some(old) = self.predecessor(broker) else { continue };
-            let from = self.applied.folder_of(old);
-            let to = self.description.folder_of(broker);
+            let Some(old) = self.previous_address(broker) else { continue };
+            let from = self.applied.broker_subdirectory(old);
+            let to = self.description.broker_subdirectory(broker);
             if from != to {
                 moves.extend(BROKER_FILES.map(|file| (format!("{from}/{file}"), format!("{to}/{file}"))));
             }
         }
 
         // In two steps, because one broker may get the directory of another.
-        let parked = |name: &str| format!(".site/{name}");
+        let temporary_name = |name: &str| format!(".site/{name}");
         for (from, to) in &moves {
-            self.move_file(from, &parked(to))?;
+            self.move_file(from, &temporary_name(to))?;
         }
         for (_, to) in &moves {
-            self.move_file(&parked(to), to)?;
+            self.move_file(&temporary_name(to), to)?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! or `deny`, callers such as `choria=ann`, actions, facts and classes. They are edited as text, so the rest of the
 //! file stays as the operator wrote it.
 //!
-//! Admins may call everything, and readers only the actions in `READING`. Servers get these policies when
+//! Admins may call everything, and readers only the actions in `READ_ONLY_ACTIONS`. Servers get these policies when
 //! they are provisioned.
 
 use regex::{Captures, Regex};
@@ -12,10 +12,10 @@ use regex::{Captures, Regex};
 use super::Description;
 
 /// The actions of Choria's agent `rpcutil` that change nothing and show no configuration.
-const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
+const READ_ONLY_ACTIONS: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
 /// Stands for all admins in the rules, so a line with it needs no edit when they change.
 pub(super) const ALL_ADMINS: &str = "${fleet.admins}";
-/// Stands in a line that has lost all its callers and can't be removed. No client has this name.
+/// The caller of a line that has lost all its callers and can't be removed. No client has this name.
 const NOBODY: &str = "choria=nobody";
 /// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
 ///
@@ -27,7 +27,7 @@ const LINE: &str = concat!(
 );
 
 /// The caller IDs of these operators, sorted.
-fn ids(site: &Description, names: &[String]) -> Vec<String> {
+fn caller_ids(site: &Description, names: &[String]) -> Vec<String> {
     let mut ids: Vec<_> = names.iter().map(|name| format!("choria={}", site.caller(name))).collect();
     ids.sort();
     ids
@@ -38,7 +38,7 @@ fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> Strin
     if site.readers.is_empty() {
         return String::new();
     }
-    format!("{indent}allow{tab}{}{tab}{READING}{tab}*{tab}*{end}", ids(site, &site.readers).join(" "))
+    format!("{indent}allow{tab}{}{tab}{READ_ONLY_ACTIONS}{tab}*{tab}*{end}", caller_ids(site, &site.readers).join(" "))
 }
 
 /// The line that lets Quartermaster read the facts of running servers, escaped for a string in double quotes.
@@ -57,14 +57,14 @@ pub(super) fn policy_with_references(site: &Description) -> String {
 pub(super) fn default_policy(site: &Description) -> String {
     let facts = facts_line(site);
     let readers = readers_line(site, "", r"\t", r"\n");
-    format!(r"policy default deny\n{facts}{readers}allow\t{}\t*\t*\t*\n", ids(site, &site.admins).join(" "))
+    format!(r"policy default deny\n{facts}{readers}allow\t{}\t*\t*\t*\n", caller_ids(site, &site.admins).join(" "))
 }
 
 /// Returns the rules with the operators of `after` instead of those of `before`.
 ///
-/// A line that names all admins, or all readers, also gets the new ones. Who has lost a role is taken out of
-/// every line that allows something. The first readers get a line wherever the admins may do everything.
-/// A renamed operator keeps all lines.
+/// A line that names all admins, or all readers, also gets the new ones. An operator who has lost a role is removed
+/// from every line that allows something. The first readers get a line wherever the admins may do everything. A renamed
+/// operator keeps all lines.
 pub(super) fn update(
     rules: &str,
     before: &Description,
@@ -98,61 +98,61 @@ pub(super) fn update(
 fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -> String {
     let part = |name| line.name(name).map_or("", |found| found.as_str());
     let [indent, verb, tab, rest, end] = ["indent", "verb", "tab", "rest", "end"].map(part);
-    let named: Vec<String> = part("callers").split(' ').map(str::to_owned).collect();
-    let names_all =
-        |group: &[String]| !group.is_empty() && ids(before, group).iter().all(|id| named.contains(id));
+    let listed_callers: Vec<String> = part("callers").split(' ').map(str::to_owned).collect();
+    let lists_all =
+        |group: &[String]| !group.is_empty() && caller_ids(before, group).iter().all(|id| listed_callers.contains(id));
 
     // A line that allows more than reading may be a personal grant to the only reader, so new readers don't
     // inherit it. They do inherit what is denied.
-    let is_for_readers = names_all(&before.readers) && (part("actions") == READING || verb == "deny");
-    let refers_to_admins = named.iter().any(|caller| caller == ALL_ADMINS);
-    let lists_admins = !refers_to_admins && names_all(&before.admins);
+    let is_for_readers = lists_all(&before.readers) && (part("actions") == READ_ONLY_ACTIONS || verb == "deny");
+    let refers_to_admins = listed_callers.iter().any(|caller| caller == ALL_ADMINS);
+    let lists_admins = !refers_to_admins && lists_all(&before.admins);
 
     // The line gets the present members of the groups that it is for, followed by its other callers.
     let mut callers = Vec::new();
-    let mut others = named.clone();
+    let mut other_callers = listed_callers.clone();
     for (old, new, is_for_group) in
         [(&before.admins, &after.admins, lists_admins), (&before.readers, &after.readers, is_for_readers)]
     {
-        let old = ids(before, old);
-        let new = ids(after, new);
+        let old = caller_ids(before, old);
+        let new = caller_ids(after, new);
         if is_for_group {
-            others.retain(|id| !old.contains(id) && !new.contains(id));
+            other_callers.retain(|id| !old.contains(id) && !new.contains(id));
             callers.extend(new);
         } else if verb == "allow" {
-            others.retain(|id| !old.contains(id) || new.contains(id));
+            other_callers.retain(|id| !old.contains(id) || new.contains(id));
         }
     }
-    callers.append(&mut others);
+    callers.append(&mut other_callers);
 
     // A line without callers can only be removed if the match includes its line break.
-    let is_whole_line = !end.is_empty() && end != "\"";
-    if callers.is_empty() && is_whole_line {
+    let includes_line_break = !end.is_empty() && end != "\"";
+    if callers.is_empty() && includes_line_break {
         return String::new();
     }
     let callers = if callers.is_empty() { NOBODY.to_owned() } else { callers.join(" ") };
 
     let allows_all = verb == "allow" && part("actions") == "*" && !part("anywhere").is_empty();
     let readers = if (refers_to_admins || lists_admins) && allows_all && before.readers.is_empty() {
-        readers_line(after, indent, tab, if is_whole_line { end } else { r"\n" })
+        readers_line(after, indent, tab, if includes_line_break { end } else { r"\n" })
     } else {
         String::new()
     };
     format!("{readers}{indent}{verb}{tab}{callers}{rest}")
 }
 
-/// What [`update`] could not do in these rules.
+/// Tells the operator what [`update`] could not do in these rules.
 pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> Vec<String> {
     // `choria=ann` must not be found in `choria=anna`.
     let is_named = |id: &String| {
         let continues = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         rules.split(id.as_str()).skip(1).any(|rest| !rest.starts_with(continues))
     };
-    let old = ids(before, &[before.admins.as_slice(), &before.readers].concat());
-    let new = ids(after, &[after.admins.as_slice(), &after.readers].concat());
+    let old = caller_ids(before, &[before.admins.as_slice(), &before.readers].concat());
+    let new = caller_ids(after, &[after.admins.as_slice(), &after.readers].concat());
 
     let mut advice = Vec::new();
-    let by_reference = if rules.contains(ALL_ADMINS) { ids(after, &after.admins) } else { Vec::new() };
+    let by_reference = if rules.contains(ALL_ADMINS) { caller_ids(after, &after.admins) } else { Vec::new() };
     for id in new.iter().filter(|id| !is_named(id) && !by_reference.contains(id)) {
         let policy = default_policy(after);
         advice.push(format!(

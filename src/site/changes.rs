@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Files, SiteError, state};
 
 /// The name of the log in `provisioner/`, and in the directory where that is installed.
-pub(super) const CHANGES: &str = ".changes.json";
+pub(super) const CHANGE_LOG_FILE: &str = ".changes.json";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ChangeLog {
@@ -29,11 +29,11 @@ pub(super) fn record(files: &mut Files, renames: &[(String, String)]) -> Result<
         return Ok(());
     }
 
-    let name = format!("provisioner/{CHANGES}");
+    let name = format!("provisioner/{CHANGE_LOG_FILE}");
     let mut log: ChangeLog = state::load(files, &name)?.unwrap_or_default();
     log.count = log.count.saturating_add(1);
     log.renames.extend_from_slice(renames);
 
-    files.secret(name, state::encode(&log));
+    files.put_secret(name, state::encode(&log));
     Ok(())
 }

@@ -11,7 +11,7 @@ use quartermaster_common::address::without_credentials;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 
-use super::description::{address, host, operator};
+use super::description::{parse_address, parse_host, parse_operator_name};
 use super::install::{InstallArgs, install};
 use super::operators::DescribeInvitations;
 use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
@@ -89,35 +89,35 @@ pub(crate) fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut O
     let result = match &args.command {
         SiteCommand::Show => show(&args.folder),
         SiteCommand::Install(options) => install(options, &args.folder, args.force),
-        SiteCommand::Apply { missing } => change(args, invitations, |site| {
-            site.missing.clone_from(missing);
+        SiteCommand::Apply { missing } => edit_and_commit(args, invitations, |site| {
+            site.paths_to_recreate.clone_from(missing);
             Ok(())
         }),
-        SiteCommand::Set { settings } => change(args, invitations, |site| {
+        SiteCommand::Set { settings } => edit_and_commit(args, invitations, |site| {
             settings.iter().try_for_each(|setting| set(&mut site.description, setting))
         }),
-        SiteCommand::Add(MemberArgs { kind, names }) => change(args, invitations, |site| {
+        SiteCommand::Add(MemberArgs { kind, names }) => edit_and_commit(args, invitations, |site| {
             refuse_credentials(*kind, names)?;
-            names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
+            names.iter().try_for_each(|name| replace_member(&mut site.description, *kind, None, Some(name)))
         }),
-        SiteCommand::Remove(MemberArgs { kind, names }) => change(args, invitations, |site| {
+        SiteCommand::Remove(MemberArgs { kind, names }) => edit_and_commit(args, invitations, |site| {
             refuse_credentials(*kind, names)?;
-            names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
+            names.iter().try_for_each(|name| replace_member(&mut site.description, *kind, Some(name), None))
         }),
-        SiteCommand::Rename { kind, old, new } => change(args, invitations, |site| {
+        SiteCommand::Rename { kind, old, new } => edit_and_commit(args, invitations, |site| {
             // The description alone would show a removal and an addition. Noting the rename lets this person
             // keep their lines in the access policies of servers.
             if matches!(kind, MemberKind::Admin | MemberKind::Reader) {
                 site.renames.push((old.to_ascii_lowercase(), new.clone()));
             }
-            replace(&mut site.description, *kind, Some(old), Some(new))
+            replace_member(&mut site.description, *kind, Some(old), Some(new))
         }),
     };
     finish(result, out)
 }
 
-/// Opens the site, edits it and commits it. Returns the report for the user.
-fn change(
+/// Returns the report for the user.
+fn edit_and_commit(
     args: &SiteArgs,
     invitations: DescribeInvitations,
     edit: impl FnOnce(&mut Site) -> Result<(), String>,
@@ -160,7 +160,7 @@ fn refuse_credentials(kind: MemberKind, names: &[String]) -> Result<(), String> 
 }
 
 /// Adds a member (only `new`), removes one (only `old`), or renames one (both).
-fn replace(
+fn replace_member(
     site: &mut Description,
     kind: MemberKind,
     old: Option<&str>,
@@ -168,9 +168,9 @@ fn replace(
 ) -> Result<(), String> {
     let (list, new) = match kind {
         MemberKind::Broker => return replace_broker(site, old, new),
-        MemberKind::Instance => (&mut site.instances, new.map(host)),
-        MemberKind::Admin => (&mut site.admins, new.map(operator)),
-        MemberKind::Reader => (&mut site.readers, new.map(operator)),
+        MemberKind::Instance => (&mut site.instances, new.map(parse_host)),
+        MemberKind::Admin => (&mut site.admins, new.map(parse_operator_name)),
+        MemberKind::Reader => (&mut site.readers, new.map(parse_operator_name)),
     };
     let new = new.transpose().map_err(|error| error.to_string())?;
 
@@ -184,19 +184,19 @@ fn replace(
         return Ok(());
     };
 
-    let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown(old))?;
+    let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown_member_error(old))?;
     list.splice(place..=place, new);
     Ok(())
 }
 
-/// Like [`replace`]. The old address of a renamed broker is kept as a former one, because servers still use
+/// Like [`replace_member`]. The old address of a renamed broker is kept as a former one, because servers still use
 /// it.
 fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) -> Result<(), String> {
     let old = old.map(|name| find_broker(site, name)).transpose()?;
     let new = match (new, &old) {
         // A new name without a port keeps the old port.
-        (Some(name), Some(old)) if let Ok(name) = host(name) => Some(ServerAddress::new(name, old.port())),
-        (name, _) => name.map(address).transpose().map_err(|error| error.to_string())?,
+        (Some(name), Some(old)) if let Ok(name) = parse_host(name) => Some(ServerAddress::new(name, old.port())),
+        (name, _) => name.map(parse_address).transpose().map_err(|error| error.to_string())?,
     };
 
     match (old, &new) {
@@ -236,11 +236,11 @@ fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> 
         return Ok((*only).clone());
     }
 
-    let wanted = address(name).map_err(|error| error.to_string())?;
-    known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown(name))
+    let wanted = parse_address(name).map_err(|error| error.to_string())?;
+    known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown_member_error(name))
 }
 
-fn unknown(name: &str) -> String {
+fn unknown_member_error(name: &str) -> String {
     format!(
         "{name:?} is not in that list in site.yaml; run `quartermaster site show` to see the brokers, \
          instances, admins and readers"

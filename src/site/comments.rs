@@ -37,8 +37,8 @@ pub(super) const CURRENT: Comments = Comments {
     vault_tidy: "# Vault stores every certificate that it signs, including test certificates, so let it delete expired ones.",
 };
 
-/// For directories that were created with 0.5.0 or earlier. These texts must never change.
-pub(super) const RELEASED: Comments = Comments {
+/// These texts must never change.
+pub(super) const BEFORE_0_6: Comments = Comments {
     control: "# For `quartermaster status --config control.yaml` and the other commands that ask running instances.",
     client_project: "# In this folder, Choria reads this after client.conf, so the login works wherever the folder is.",
     client_script: "# Runs `choria` in this folder, with its login. Don't put the folder into the PATH.",

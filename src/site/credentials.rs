@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 
 use super::files::unusable;
 use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_terms};
-use super::{Description, Site, SiteError, offline, texts};
+use super::{Description, Site, SiteError, read_offline_file, texts};
 use crate::daemon::operators::{OperatorRole, REPLIES, REQUESTS};
 
 pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
@@ -53,7 +53,6 @@ pub(crate) enum CredentialKind {
 }
 
 impl Description {
-    /// All credentials that a site with this description has.
     pub(super) fn credentials(&self) -> Vec<Credential> {
         let mut credentials = Vec::new();
         let mut add = |stem: &str, name: &str, kind| {
@@ -80,7 +79,7 @@ impl Description {
             add(&operator.stem(), &self.caller(&operator.name), kind);
         }
         for broker in self.own_brokers() {
-            add(&format!("{}/broker", self.folder_of(broker)), broker.host(), CredentialKind::Broker);
+            add(&format!("{}/broker", self.broker_subdirectory(broker)), broker.host(), CredentialKind::Broker);
         }
         credentials
     }
@@ -99,7 +98,7 @@ impl Site {
         for credential in
             self.credentials().iter().filter(|credential| credential.kind != CredentialKind::Broker)
         {
-            if known.contains(credential) && !self.lacks(&credential.stem, endings) {
+            if known.contains(credential) && !self.needs_creating(&credential.stem, endings) {
                 continue;
             }
 
@@ -119,21 +118,20 @@ impl Site {
             self.update_broker_credentials(broker)?;
         }
 
-        if self.lacks("provisioner/admin", ["token"]) {
-            self.files.secret("provisioner/admin.token", keys::password()?);
+        if self.needs_creating("provisioner/admin", ["token"]) {
+            self.files.put_secret("provisioner/admin.token", keys::random_password()?);
         }
-        if texts::has_read_token(self) && self.lacks("provisioner/read", ["token"]) {
-            self.files.secret("provisioner/read.token", keys::password()?);
+        if texts::has_read_token(self) && self.needs_creating("provisioner/read", ["token"]) {
+            self.files.put_secret("provisioner/read.token", keys::random_password()?);
         }
-        self.allow_commands()?;
+        self.grant_command_subjects()?;
         self.update_image_token()
     }
 
-    /// Whether one of these files has to be made: this change has removed it, or it is missing and the
-    /// operator has asked for it.
-    fn lacks<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
+    /// True if this change has removed one of these files, or if one is to be recreated.
+    fn needs_creating<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
         let mut names = endings.iter().map(|ending| format!("{stem}.{ending}"));
-        names.any(|name| self.files.is_removed(&name) || self.is_wanted(&name))
+        names.any(|name| self.files.is_removed(&name) || self.should_recreate(&name))
     }
 
     /// The CA, if the network would accept what it signs.
@@ -179,10 +177,10 @@ impl Site {
         self.check_signer(&chain)?;
 
         if uses_vault {
-            self.files.secret("vault/bundle.pem", [key.as_str(), &chain].concat());
+            self.files.put_secret("vault/bundle.pem", [key.as_str(), &chain].concat());
         } else {
-            self.files.public(format!("{stem}.pem"), chain);
-            self.files.secret(format!("{stem}.key"), key);
+            self.files.put_public(format!("{stem}.pem"), chain);
+            self.files.put_secret(format!("{stem}.key"), key);
         }
         Ok(())
     }
@@ -196,7 +194,7 @@ impl Site {
         };
         let name = format!("{}.jwt", credential.stem);
         let issuer = self.issuer()?;
-        let key = keys::seed(&credential.stem, &mut self.files)?;
+        let key = keys::create_seed(&credential.stem, &mut self.files)?;
 
         let terms = token_terms(Some(self.description.validity))?;
         let mut token = role.token(&credential.name, &key, &issuer, terms)?;
@@ -214,7 +212,7 @@ impl Site {
             token = sign_claims(&ClientClaims { permissions, ..claims }, &issuer)?;
         }
 
-        self.files.secret(name, token);
+        self.files.put_secret(name, token);
         Ok(())
     }
 
@@ -226,20 +224,20 @@ impl Site {
 
         let certificate = authority.issue(name, CertificateUse::Client, &key, terms)?;
         self.add_certificate(stem, certificate)?;
-        self.files.secret(format!("{stem}.key"), key.serialize_pem());
+        self.files.put_secret(format!("{stem}.key"), key.serialize_pem());
         Ok(())
     }
 
     /// A broker needs a certificate for all of its host names, and in a network with tokens also a token.
     fn update_broker_credentials(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
-        let stem = format!("{}/broker", self.description.folder_of(broker));
+        let stem = format!("{}/broker", self.description.broker_subdirectory(broker));
         let validity = self.description.validity;
         let hosts = self.description.hosts_of(broker);
-        let hosts_before = self.predecessor(broker).map(|old| self.applied.hosts_of(old));
+        let hosts_before = self.previous_address(broker).map(|old| self.applied.hosts_of(old));
         let is_new = hosts_before.is_none();
-        let has_other_hosts = hosts_before.as_ref() != Some(&hosts);
+        let hosts_changed = hosts_before.as_ref() != Some(&hosts);
 
-        if has_other_hosts || self.lacks(&stem, ["pem", "key"]) {
+        if hosts_changed || self.needs_creating(&stem, ["pem", "key"]) {
             let key = self.load_or_make_key(&format!("{stem}.key"))?;
             let terms = certificate_terms(validity)?;
             let certificate =
@@ -247,11 +245,11 @@ impl Site {
             self.add_certificate(&stem, certificate)?;
         }
 
-        if self.description.uses_tokens() && (is_new || self.lacks(&stem, ["jwt", "seed"])) {
+        if self.description.uses_tokens() && (is_new || self.needs_creating(&stem, ["jwt", "seed"])) {
             let issuer = self.issuer()?;
-            let key = keys::seed(&stem, &mut self.files)?;
-            let token = broker_token(&self.member_name(broker), &key, &issuer, token_terms(Some(validity))?)?;
-            self.files.secret(format!("{stem}.jwt"), token);
+            let key = keys::create_seed(&stem, &mut self.files)?;
+            let token = broker_token(&self.name_in_cluster(broker), &key, &issuer, token_terms(Some(validity))?)?;
+            self.files.put_secret(format!("{stem}.jwt"), token);
         }
         Ok(())
     }
@@ -263,14 +261,14 @@ impl Site {
         }
 
         let key = KeyPair::generate()?;
-        self.files.secret(file, key.serialize_pem());
+        self.files.put_secret(file, key.serialize_pem());
         Ok(key)
     }
 
     /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is here.
     /// Admins and readers send commands such as `status` on these subjects, and instances answer over the fleet
     /// connection. Certificates list no subjects, so they need nothing.
-    fn allow_commands(&mut self) -> Result<(), SiteError> {
+    fn grant_command_subjects(&mut self) -> Result<(), SiteError> {
         if !self.description.uses_tokens() {
             self.history.serves_operators = true;
             return Ok(());
@@ -296,7 +294,7 @@ impl Site {
                 };
                 claims.pub_subjects.push(sends);
                 claims.sub_subjects.push(receives);
-                self.files.secret(name, sign_claims(&claims, issuer)?);
+                self.files.put_secret(name, sign_claims(&claims, issuer)?);
             }
 
             if credential.kind == CredentialKind::Fleet {
@@ -314,13 +312,13 @@ impl Site {
     }
 
     /// Whether provisioning.jwt has to name other brokers or another SRV domain than before.
-    fn has_other_targets(&self) -> bool {
+    fn changes_image_brokers(&self) -> bool {
         let has_other_brokers = self.applied.brokers != self.description.brokers;
         self.applied.srv_domain != self.description.srv_domain
             || (has_other_brokers && self.description.srv_domain.is_none())
     }
 
-    const fn switches_upgrades(&self) -> bool {
+    const fn changes_upgrades(&self) -> bool {
         self.applied.upgrades != self.description.upgrades
     }
 
@@ -329,7 +327,7 @@ impl Site {
     fn update_image_token(&mut self) -> Result<(), SiteError> {
         // The operator makes provisioning.jwt, so this can only remind them.
         if self.shared.has_foreign_image {
-            if self.has_other_targets() {
+            if self.changes_image_brokers() {
                 self.notes.push(
                     "Create a provisioning.jwt that lists the new brokers, and put it into your \
                      machine images."
@@ -350,9 +348,9 @@ impl Site {
             self.notes.push(note.to_owned());
         }
 
-        let has_other_claims = self.has_other_targets() || self.switches_upgrades();
+        let claims_changed = self.changes_image_brokers() || self.changes_upgrades();
         let needs_token = is_token_replaced && !has_token;
-        if needs_token || has_other_claims || self.lacks("image/provisioning", ["jwt"]) {
+        if needs_token || claims_changed || self.needs_creating("image/provisioning", ["jwt"]) {
             self.make_image_token()?;
         }
         Ok(())
@@ -381,20 +379,20 @@ impl Site {
 
         let public = VerifyKey::Ed25519(key.ed25519_public().unwrap_or_default());
         let previous = self.files.get(IMAGE_TOKEN)?.unwrap_or_default();
-        if let Ok(mut kept) = verify_provisioning(previous.trim(), &public, clock::now()) {
-            if self.has_other_targets() {
-                kept.chu = new.chu;
-                kept.chsrv = new.chsrv;
+        if let Ok(mut previous_claims) = verify_provisioning(previous.trim(), &public, clock::now()) {
+            if self.changes_image_brokers() {
+                previous_claims.chu = new.chu;
+                previous_claims.chsrv = new.chsrv;
             }
-            if self.switches_upgrades() {
-                kept.update = new.update;
+            if self.changes_upgrades() {
+                previous_claims.update = new.update;
             }
-            kept.cht = new.cht;
-            kept.standard = new.standard;
-            new = kept;
+            previous_claims.cht = new.cht;
+            previous_claims.standard = new.standard;
+            new = previous_claims;
         }
 
-        self.files.secret(IMAGE_TOKEN, sign_claims(&new, &key)?);
+        self.files.put_secret(IMAGE_TOKEN, sign_claims(&new, &key)?);
         Ok(())
     }
 
@@ -406,7 +404,7 @@ impl Site {
         }
 
         let file = self.files.path(SEED);
-        let key = keys::parse_seed(&offline(&self.files, SEED, "")?, &file)?;
+        let key = keys::parse_seed(&read_offline_file(&self.files, SEED, "")?, &file)?;
         if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.image_key.trim()) {
             return Err(unusable(&file, "it is not the key that signed this network's provisioning.jwt"));
         }

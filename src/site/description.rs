@@ -17,7 +17,7 @@ use quartermaster_proto::choria::trust::NameCoverage;
 use quartermaster_vault_client::is_confidential;
 use serde_json::{Value, json};
 
-use super::merge::yaml::flow;
+use super::merge::yaml::flow_style;
 use super::overrides::Override;
 
 pub(crate) const DESCRIPTION: &str = "site.yaml";
@@ -51,7 +51,7 @@ pub(crate) struct Description {
     /// How long the credentials of provisioner, brokers and operators are valid.
     pub validity: Duration,
     pub brokers: Vec<ServerAddress>,
-    /// The present address of each renamed broker, by its former one, which servers may still use.
+    /// Maps the former address of each renamed broker, which servers may still use, to its present one.
     pub former_brokers: BTreeMap<ServerAddress, ServerAddress>,
     /// The domain whose SRV records name the brokers for servers in provisioning mode.
     pub srv_domain: Option<String>,
@@ -160,9 +160,9 @@ impl Description {
 
     /// The comment, key and value of each line. Only the first key of a group has a comment.
     fn entries(&self) -> [(&'static str, &'static str, Value); 20] {
-        let brokers: Vec<_> = self.brokers.iter().map(written).collect();
+        let brokers: Vec<_> = self.brokers.iter().map(host_and_port).collect();
         let former: BTreeMap<_, _> =
-            self.former_brokers.iter().map(|(old, new)| (written(old), written(new))).collect();
+            self.former_brokers.iter().map(|(old, new)| (host_and_port(old), host_and_port(new))).collect();
         let validity = match self.validity.as_secs() {
             seconds if seconds.is_multiple_of(DAY) => format!("{}d", seconds / DAY),
             _ => show_duration(self.validity),
@@ -198,7 +198,8 @@ impl Description {
         self.text_with(&[]).replace("\nupgrades: false\n", "\n")
     }
 
-    /// The same with the values that are in effect, each with a comment that says where it is set.
+    /// Like [`Self::text`], but an overridden key has the value that is in effect, and a comment that says where it is
+    /// set.
     pub(super) fn text_with(&self, overrides: &[Override]) -> String {
         let mut lines =
             vec!["# After a change, run `quartermaster site apply`. See docs/site.md.".to_owned()];
@@ -208,21 +209,21 @@ impl Description {
             }
             lines.push(match overrides.iter().find(|found| found.key == key) {
                 Some(Override { value: real, file, .. }) => {
-                    format!("{key}: {}    # set in {file}; {DESCRIPTION} has {}", flow(real), flow(&value))
+                    format!("{key}: {}    # set in {file}; {DESCRIPTION} has {}", flow_style(real), flow_style(&value))
                 }
-                None => format!("{key}: {}", flow(&value)),
+                None => format!("{key}: {}", flow_style(&value)),
             });
         }
         lines.join("\n") + "\n"
     }
 
-    /// Reads the text of site.yaml.
     pub(super) fn parse(text: &str) -> Result<Self, DocumentError> {
-        Self::default().edited(text)
+        Self::default().with_edits(text)
     }
 
-    /// The same, but a key that the text lacks keeps its present value. A line may have been lost by accident.
-    pub(super) fn edited(&self, text: &str) -> Result<Self, DocumentError> {
+    /// Parses site.yaml on top of this description. A key that the text lacks keeps its value, because its line may
+    /// have been deleted by accident.
+    pub(super) fn with_edits(&self, text: &str) -> Result<Self, DocumentError> {
         let document = yaml::parse(text).map_err(|source| DocumentError::Syntax { source })?;
         if let Some(second) = document.second {
             return Err(DocumentError::SecondDocument { line: second.line });
@@ -245,7 +246,7 @@ impl Description {
                 return Err(DocumentError::RepeatedKey { line, key: key.text.clone() });
             }
             description
-                .set(&key.text, &as_argument(node))
+                .set(&key.text, &to_command_line_value(node))
                 .map_err(|source| DocumentError::Value { line, source })?;
         }
 
@@ -255,41 +256,42 @@ impl Description {
         }
     }
 
-    /// Sets a key to a value as the command line has it: a list has commas, and nothing means the default.
+    /// Sets a key to a value in command-line syntax: list items are separated by commas, and an empty value selects the
+    /// default.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), DescriptionError> {
         self.set_value(key, value.trim()).map_err(|why| DescriptionError { key: key.to_owned(), why })
     }
 
     fn set_value(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
-            "certificates" => self.certificates = boolean(value)?,
-            "joined" => self.joined = boolean(value)?,
-            "vault" => self.vault = optional(value, vault)?,
-            "names" => self.names = list(value, pattern)?,
-            "admission" => self.admission = boolean(value)?,
-            "upgrades" => self.upgrades = boolean(value)?,
-            "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
+            "certificates" => self.certificates = parse_boolean(value)?,
+            "joined" => self.joined = parse_boolean(value)?,
+            "vault" => self.vault = parse_optional(value, parse_vault_url)?,
+            "names" => self.names = parse_list(value, parse_name_pattern)?,
+            "admission" => self.admission = parse_boolean(value)?,
+            "upgrades" => self.upgrades = parse_boolean(value)?,
+            "srv_domain" => self.srv_domain = parse_optional(value.trim_end_matches('.'), parse_host)?,
             // A password may contain the separators, so the error for one item could quote a part of it.
             "brokers" | "former_brokers" if value.contains('@') => {
                 return Err(ValueError::NotHostAndPort.to_string());
             }
-            "brokers" => self.brokers = list(value, address)?,
-            "former_brokers" => self.former_brokers = list(value, renaming)?.into_iter().collect(),
+            "brokers" => self.brokers = parse_list(value, parse_address)?,
+            "former_brokers" => self.former_brokers = parse_list(value, parse_renaming)?.into_iter().collect(),
             "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
-            "broker_folder" => self.broker_folder = optional(value, folder)?,
-            "broker_data" => self.broker_data = optional(value, folder)?,
-            "instances" => self.instances = list(value, host)?,
-            "cluster" => self.cluster = boolean(value)?,
-            "service" => self.service = boolean(value)?,
-            "kubernetes" => self.kubernetes = boolean(value)?,
-            "provisioner_folder" => self.provisioner_folder = optional(value, folder)?,
+            "broker_folder" => self.broker_folder = parse_optional(value, parse_directory)?,
+            "broker_data" => self.broker_data = parse_optional(value, parse_directory)?,
+            "instances" => self.instances = parse_list(value, parse_host)?,
+            "cluster" => self.cluster = parse_boolean(value)?,
+            "service" => self.service = parse_boolean(value)?,
+            "kubernetes" => self.kubernetes = parse_boolean(value)?,
+            "provisioner_folder" => self.provisioner_folder = parse_optional(value, parse_directory)?,
             "listen" => {
                 self.listen =
                     value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:8322")?;
             }
             "validity" => self.validity = Self::parse_validity(value).map_err(|error| error.to_string())?,
-            "admins" => self.admins = list(value, operator)?,
-            "readers" => self.readers = list(value, operator)?,
+            "admins" => self.admins = parse_list(value, parse_operator_name)?,
+            "readers" => self.readers = parse_list(value, parse_operator_name)?,
             _ => {
                 let similar = hint(near(key, self.entries().map(|(_, key, _)| key)));
                 return Err(format!("there is no such key{similar}"));
@@ -338,7 +340,7 @@ impl Description {
         found
     }
 
-    /// Checks what concerns several values.
+    /// Checks the constraints between keys.
     pub(crate) fn check(&self) -> Result<(), DescriptionError> {
         let refuse =
             |key: &str, why: &str| Err(DescriptionError { key: key.to_owned(), why: why.to_owned() });
@@ -354,13 +356,13 @@ impl Description {
             }
         }
 
-        if repeated(&self.brokers).is_some() {
+        if first_duplicate(&self.brokers).is_some() {
             return refuse("brokers", "one broker is listed twice");
         }
-        if let Some(name) = repeated(&self.instances) {
+        if let Some(name) = first_duplicate(&self.instances) {
             return refuse("instances", &format!("{name} is listed twice"));
         }
-        if let Some(name) = repeated(self.admins.iter().chain(&self.readers)) {
+        if let Some(name) = first_duplicate(self.admins.iter().chain(&self.readers)) {
             return refuse("admins", &format!("{name} is listed twice among admins and readers"));
         }
 
@@ -392,8 +394,8 @@ impl Description {
             if self.brokers.contains(old) || !self.brokers.contains(new) {
                 let why = format!(
                     "`brokers` must list the current address {}, and not the former address {}",
-                    written(new),
-                    written(old)
+                    host_and_port(new),
+                    host_and_port(old)
                 );
                 return refuse("former_brokers", &why);
             }
@@ -402,38 +404,36 @@ impl Description {
     }
 }
 
-/// The first item that equals an earlier one.
-fn repeated<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&'a T> {
+fn first_duplicate<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&'a T> {
     let mut seen = BTreeSet::new();
     items.into_iter().find(|item| !seen.insert(*item))
 }
 
 pub(super) fn this_machine() -> String {
-    host(&crate::environment::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
+    parse_host(&crate::environment::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
 }
 
-/// A value in the form of the command line.
-fn as_argument(node: &YamlNode) -> String {
+fn to_command_line_value(node: &YamlNode) -> String {
     match &node.value {
         YamlValue::Null => String::new(),
         YamlValue::Bool(flag) => flag.to_string(),
         YamlValue::Integer(number) => number.to_string(),
         YamlValue::Float(number) => number.to_string(),
         YamlValue::Text(text) => text.clone(),
-        YamlValue::List(items) => items.iter().map(as_argument).collect::<Vec<_>>().join(","),
+        YamlValue::List(items) => items.iter().map(to_command_line_value).collect::<Vec<_>>().join(","),
         YamlValue::Map(entries) => {
-            let pairs = entries.iter().map(|(key, node)| format!("{}={}", key.text, as_argument(node)));
+            let pairs = entries.iter().map(|(key, node)| format!("{}={}", key.text, to_command_line_value(node)));
             pairs.collect::<Vec<_>>().join(",")
         }
     }
 }
 
-fn list<T, E: ToString>(value: &str, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
+fn parse_list<T, E: ToString>(value: &str, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
     let items = value.split(',').map(str::trim).filter(|item| !item.is_empty());
     items.map(|item| parse(item).map_err(|error| error.to_string())).collect()
 }
 
-fn optional<E: ToString>(
+fn parse_optional<E: ToString>(
     value: &str,
     parse: fn(&str) -> Result<String, E>,
 ) -> Result<Option<String>, String> {
@@ -444,7 +444,7 @@ fn optional<E: ToString>(
     }
 }
 
-fn boolean(value: &str) -> Result<bool, String> {
+fn parse_boolean(value: &str) -> Result<bool, String> {
     match value.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" => Ok(true),
         "false" | "no" | "off" => Ok(false),
@@ -452,13 +452,12 @@ fn boolean(value: &str) -> Result<bool, String> {
     }
 }
 
-/// An address as site.yaml has it: `HOST:PORT`.
-pub(super) fn written(address: &ServerAddress) -> String {
+pub(super) fn host_and_port(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
 /// Parses the address of a broker, which must not contain credentials.
-pub(super) fn address(text: &str) -> Result<ServerAddress, ValueError> {
+pub(super) fn parse_address(text: &str) -> Result<ServerAddress, ValueError> {
     if text.contains('@') {
         return Err(ValueError::NotHostAndPort);
     }
@@ -468,25 +467,25 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, ValueError> {
         return Err(ValueError::WebSocket);
     }
 
-    let name = host(address.host()).map_err(|_| ValueError::NotHostAndPort)?;
+    let name = parse_host(address.host()).map_err(|_| ValueError::NotHostAndPort)?;
     Ok(ServerAddress::new(name, address.port()))
 }
 
 /// Parses `FORMER=PRESENT`, two addresses of one broker.
-fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), ValueError> {
+fn parse_renaming(text: &str) -> Result<(ServerAddress, ServerAddress), ValueError> {
     let (old, new) = text.split_once('=').ok_or(ValueError::Renaming)?;
-    Ok((address(old)?, address(new)?))
+    Ok((parse_address(old)?, parse_address(new)?))
 }
 
 /// Checks a host name or an IP address, and returns it in lower case.
-pub(super) fn host(text: &str) -> Result<String, ValueError> {
+pub(super) fn parse_host(text: &str) -> Result<String, ValueError> {
     if text.parse::<IpAddr>().is_err() && Identity::parse(text).is_err() {
         return Err(ValueError::Host(text.to_owned()));
     }
     Ok(text.to_ascii_lowercase())
 }
 
-fn pattern(text: &str) -> Result<String, String> {
+fn parse_name_pattern(text: &str) -> Result<String, String> {
     if !Identity::is_pattern(text) {
         return Err(format!("no server can match {text:?}; write a host name, with * as a wildcard"));
     }
@@ -495,7 +494,7 @@ fn pattern(text: &str) -> Result<String, String> {
 
 /// Checks the name of an admin or reader. It has no dots, because Choria lets `NAME.privileged.mcollective`
 /// act as any other caller.
-pub(super) fn operator(text: &str) -> Result<String, ValueError> {
+pub(super) fn parse_operator_name(text: &str) -> Result<String, ValueError> {
     let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
     let begins_with_letter = text.starts_with(|c: char| c.is_ascii_lowercase());
     if !is_plain || !begins_with_letter || text.len() > MAX_OPERATOR_NAME {
@@ -507,7 +506,7 @@ pub(super) fn operator(text: &str) -> Result<String, ValueError> {
     Ok(text.to_owned())
 }
 
-fn folder(text: &str) -> Result<String, String> {
+fn parse_directory(text: &str) -> Result<String, String> {
     if !text.starts_with('/') {
         return Err("the path must be absolute (start with /)".to_owned());
     }
@@ -519,7 +518,7 @@ fn folder(text: &str) -> Result<String, String> {
     Ok(format!("/{}", text.trim_matches('/')))
 }
 
-fn vault(text: &str) -> Result<String, String> {
+fn parse_vault_url(text: &str) -> Result<String, String> {
     if text.contains('@') || !text.parse().is_ok_and(|url| is_confidential(&url)) {
         return Err(
             "write https://HOST:PORT, without a user or password; http:// is only allowed for a Vault on \

@@ -1,9 +1,9 @@
 //! The files of a site, with changes that stay in memory until all of them are written.
 //!
-//! Commands stage new contents and removals in [`Files`], and read them back as if they were on disk: an
-//! entry in `staged` always goes before the file. A commit first records the whole change in one file and
-//! then replaces the others, so after a crash the next command can finish it. That record is deleted last,
-//! and each replacement can be repeated. A file that was edited in between is saved as `NAME.edited`.
+//! Commands stage new contents and removals in [`Files`], and read them back as if they were on disk: an entry in
+//! `staged` always takes precedence over the file. A commit first records the whole change in one file and then
+//! replaces the others, so after a crash the next command can finish it. That record is deleted last, and each
+//! replacement can be repeated. A file that was edited in between is saved as `NAME.edited`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -127,7 +127,7 @@ impl Files {
         match self.staged.get(name) {
             Some(staged) => Ok(staged.as_ref().map(|content| content.text.0.clone())),
             None if self.is_new => Ok(None),
-            None => self.on_disk(name),
+            None => self.read_from_disk(name),
         }
     }
 
@@ -142,15 +142,15 @@ impl Files {
         })
     }
 
-    fn on_disk(&self, name: &str) -> Result<Option<Zeroizing<String>>, SiteError> {
+    fn read_from_disk(&self, name: &str) -> Result<Option<Zeroizing<String>>, SiteError> {
         match read(&self.path(name)) {
             Err(SiteError::Read { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
             result => result.map(Some),
         }
     }
 
-    /// The names of the directories in a directory on disk, sorted.
-    pub(super) fn folders(&self, name: &str) -> Vec<String> {
+    /// Reads the disk only, and sorts the names.
+    pub(super) fn subdirectories(&self, name: &str) -> Vec<String> {
         let Ok(entries) = fs::read_dir(self.path(name)) else { return Vec::new() };
 
         let folders = entries.flatten().filter(|entry| entry.path().is_dir());
@@ -164,11 +164,11 @@ impl Files {
         self.staged.insert(name.into(), Some(Content { text: SecretText(text.into()), mode }));
     }
 
-    pub(crate) fn secret(&mut self, name: impl Into<String>, text: impl Into<Zeroizing<String>>) {
+    pub(crate) fn put_secret(&mut self, name: impl Into<String>, text: impl Into<Zeroizing<String>>) {
         self.put(name, text, 0o600);
     }
 
-    pub(crate) fn public(&mut self, name: impl Into<String>, text: impl Into<Zeroizing<String>>) {
+    pub(crate) fn put_public(&mut self, name: impl Into<String>, text: impl Into<Zeroizing<String>>) {
         self.put(name, text, 0o644);
     }
 
@@ -188,8 +188,8 @@ impl Files {
         Ok(())
     }
 
-    /// The names of the staged files, without those that are removed.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+    /// Leaves out the files that are staged for removal.
+    pub(crate) fn staged_names(&self) -> impl Iterator<Item = &str> {
         self.staged.iter().filter(|(_, content)| content.is_some()).map(|(name, _)| name.as_str())
     }
 
@@ -197,7 +197,7 @@ impl Files {
     pub(super) fn changes(&self) -> Result<Vec<FileChange>, SiteError> {
         let mut changes = Vec::new();
         for (name, after) in &self.staged {
-            let before = self.on_disk(name)?;
+            let before = self.read_from_disk(name)?;
             if before.as_ref() != after.as_ref().map(|content| &content.text.0) {
                 let before = before.map(|text| digest(text.as_bytes()));
                 changes.push(FileChange { name: name.clone(), before, after: after.clone() });
@@ -229,7 +229,7 @@ impl Files {
 
     /// Makes one change, unless it was made before an interruption. An edit since the record is saved first.
     fn apply(&self, FileChange { name, before, after }: &FileChange) -> Result<(), SiteError> {
-        let found = self.on_disk(name)?;
+        let found = self.read_from_disk(name)?;
         if found.as_ref() == after.as_ref().map(|content| &content.text.0) {
             return Ok(());
         }
@@ -254,12 +254,12 @@ impl Files {
         let path = self.path(name);
         let write = || {
             // A new file belongs to the owner of its directory, also under sudo.
-            let nearest = path.ancestors().find(|path| path.exists()).unwrap_or(&self.dir).metadata()?;
-            let mode = if path.exists() { nearest.mode() & 0o777 } else { mode };
+            let nearest_existing = path.ancestors().find(|path| path.exists()).unwrap_or(&self.dir).metadata()?;
+            let mode = if path.exists() { nearest_existing.mode() & 0o777 } else { mode };
             replace(
                 &path,
                 text.as_bytes(),
-                FileAccess { mode, user: Some(nearest.uid()), group: Some(nearest.gid()) },
+                FileAccess { mode, user: Some(nearest_existing.uid()), group: Some(nearest_existing.gid()) },
             )
         };
         write().map_err(unwritable(&path))

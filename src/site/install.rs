@@ -5,8 +5,8 @@
 //! three-way merge between the installed file and the site's new one. The command needs only `provisioner/`,
 //! so it also runs on machines without the site, and each step can be repeated.
 //!
-//! Conflicts and invalid files are found before anything is installed. The daemon's state directory is moved first,
-//! so that the service never starts with the new files and without its journal. The new bases are recorded after the
+//! Conflicts and invalid files are found before anything is installed. The daemon's state directory is moved first, so
+//! that the service never starts with the new files and without its journal. The new bases are recorded after the
 //! files.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use quartermaster_common::durable::{self, FileAccess};
 use quartermaster_common::file::{SMALL_FILE, decode, read_bytes};
 use zeroize::Zeroizing;
 
-use super::changes::{CHANGES, ChangeLog};
+use super::changes::{CHANGE_LOG_FILE, ChangeLog};
 use super::files::{GROUP_READ, digest, read, read_lossy, replace, unreadable, unusable, unwritable};
 use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, Side, join, settings, yaml};
@@ -31,12 +31,12 @@ use crate::daemon::operators::{OperatorRole, read_operators};
 pub(super) const ORIGIN: &str = ".origin.json";
 /// In the destination: the files as they came from the site the last time.
 const INSTALLED: &str = ".installed.json";
-/// In the site: the same, for its owner, who may not read the destination.
+/// In the site directory: a copy of [`INSTALLED`], because the site's owner may be unable to read the destination.
 const LAST_INSTALLED: &str = ".site/installed.json";
 const SERVICE_ACCOUNT: &str = "quartermaster";
 const JOURNAL: &str = "journal.redb";
 /// Marks a version of which only the digest is kept.
-const DIGEST: &str = "sha256:";
+const DIGEST_PREFIX: &str = "sha256:";
 /// Permission bits of a file.
 const OWNER_EXECUTE: u32 = 0o100;
 const WORLD_READ: u32 = 0o004;
@@ -71,10 +71,10 @@ fn key_path(text: &str) -> Option<&Path> {
 /// The directory that the provisioner's files in `folder` are made for, if that is another one.
 pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
     let choria_cfg = read_lossy(&folder.join("choria.cfg")).ok()?;
-    let home = key_directory(&choria_cfg)?;
+    let generated_for = key_directory(&choria_cfg)?;
 
-    let is_used_in_place = home.canonicalize().ok() == folder.canonicalize().ok();
-    if is_used_in_place { None } else { Some(home.to_owned()) }
+    let is_used_in_place = generated_for.canonicalize().ok() == folder.canonicalize().ok();
+    if is_used_in_place { None } else { Some(generated_for.to_owned()) }
 }
 
 /// The provisioner.yaml of a site if its key is usable on this machine, otherwise the configuration of an admin.
@@ -86,7 +86,7 @@ pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
 
     // The configuration is SITE/provisioner/provisioner.yaml.
     let site = Files::view(configuration.ancestors().nth(2).unwrap_or(&configuration));
-    let others = site.folders("clients").into_iter().map(|name| format!("clients/{name}"));
+    let others = site.subdirectories("clients").into_iter().map(|name| format!("clients/{name}"));
     let admin = std::iter::once("client".to_owned()).chain(others).find(|folder| {
         let has = |name: &str| site.has(&format!("{folder}/{name}"));
         has("control.yaml") && (has("admin.seed") || has("admin.key"))
@@ -102,7 +102,7 @@ pub(super) fn service_group() -> Result<Option<u32>, SiteError> {
     Ok(AccountDirectory::default().group(SERVICE_ACCOUNT)?.map(|group| group.gid))
 }
 
-/// Runs the command, and returns the text for the user. Conflicts are found before anything is installed.
+/// Returns the text for the user.
 pub(super) fn install(
     args: &InstallArgs,
     options: &FolderArgs,
@@ -118,17 +118,17 @@ pub(super) fn install(
     let configuration = yaml::values(&read(&source.join("provisioner.yaml"))?).map_err(|error| {
         unusable(&source.join("provisioner.yaml"), format!("line {}: {error}", error.place.line))
     })?;
-    let home = destination(&source).ok_or_else(|| {
+    let generated_for = destination(&source).ok_or_else(|| {
         unusable(
             &source,
             "Quartermaster is configured to run from this directory, so there is nothing to install. To run it \
              as a service, first run `quartermaster site set service=true`",
         )
     })?;
-    let target = absolute(args.to.as_ref().unwrap_or(&home))?;
+    let target = absolute(args.to.as_ref().unwrap_or(&generated_for))?;
 
     let state_dir = configuration.get("state_dir").and_then(|value| value.as_str()).unwrap_or(SERVICE_STATE);
-    let is_service = home == Path::new(SERVICE_FOLDER) || state_dir == SERVICE_STATE;
+    let is_service = generated_for == Path::new(SERVICE_FOLDER) || state_dir == SERVICE_STATE;
     let group = if is_service { service_group()? } else { None };
 
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
@@ -136,7 +136,7 @@ pub(super) fn install(
     let installation = Installation::prepare(&source, &target, options, is_forced)?;
     if !is_forced {
         let writes = installation.writes.iter().map(|write| (write.path.as_path(), write.bytes.as_slice()));
-        staged::require_valid(&target, &home, &writes.collect::<Vec<_>>())?;
+        staged::require_valid(&target, &generated_for, &writes.collect::<Vec<_>>())?;
     }
 
     let mut lines: Vec<_> =
@@ -152,8 +152,8 @@ pub(super) fn install(
         }
         installation.run(&target, group)?;
 
-        if let Some(site) = source.parent().filter(|_| target == home) {
-            installation.note_in_site(site)?;
+        if let Some(site) = source.parent().filter(|_| target == generated_for) {
+            installation.record_in_site(site)?;
         }
     }
 
@@ -171,29 +171,29 @@ pub(super) fn install(
 /// A file in `source` that has changed since it was installed on this machine. `None` also if that can't be seen.
 pub(crate) fn not_installed(source: &Path) -> Option<String> {
     let target = destination(source)?;
-    let installed: Versions = match installed_from(source, &target) {
+    let installed: Versions = match installed_versions(source, &target) {
         Ok(installed) => installed?,
         Err(_) => state::load(&Files::view(source.parent()?), LAST_INSTALLED).ok()??,
     };
 
-    let is_waiting = |name: &String| {
-        let Ok(Some(new)) = content(&source.join(name)) else { return false };
+    let needs_installing = |name: &String| {
+        let Ok(Some(new)) = read_if_exists(&source.join(name)) else { return false };
         // It may have been copied by hand since.
-        let is_there = || content(&target.join(name)).is_ok_and(|found| found.as_ref() == Some(&new));
-        installed.get(name) != Some(&version(name, &new)) && !is_there()
+        let is_already_in_target = || read_if_exists(&target.join(name)).is_ok_and(|found| found.as_ref() == Some(&new));
+        installed.get(name) != Some(&recorded_version(name, &new)) && !is_already_in_target()
     };
-    list(source, &stays_in_site).ok()?.into_iter().find(is_waiting)
+    list_files(source, &is_never_installed).ok()?.into_iter().find(needs_installing)
 }
 
 /// The record in `target`. `None` if it has none, or belongs to another site.
-fn installed_from(source: &Path, target: &Path) -> Result<Option<Versions>, SiteError> {
+fn installed_versions(source: &Path, target: &Path) -> Result<Option<Versions>, SiteError> {
     let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
-    let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
+    let is_of_this_site = read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
 
     Ok(installed.filter(|_| is_of_this_site))
 }
 
-fn stays_in_site(name: &str) -> bool {
+fn is_never_installed(name: &str) -> bool {
     name == "state" || name.starts_with('.')
 }
 
@@ -222,9 +222,9 @@ impl Installation {
         let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
         let origin: Versions = state::load(&Files::view(source), ORIGIN)?.unwrap_or_default();
 
-        // The token never changes, so it identifies a site. Files that were copied from this site by hand
-        // have no record, so `origin` stands in as their base.
-        let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
+        // admin.token never changes, so it identifies a site. Files that were copied from this site by hand have no
+        // record, so `origin` stands in as their base.
+        let is_of_this_site = read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
         let mut bases = match installed {
             Some(installed) => installed,
             None if is_of_this_site => origin,
@@ -232,8 +232,8 @@ impl Installation {
         };
 
         // The log counts the site's changes of these files, so a lower count reveals an outdated copy.
-        let log: ChangeLog = state::load(&Files::view(source), CHANGES)?.unwrap_or_default();
-        let installed_log: ChangeLog = state::load(&Files::view(target), CHANGES)?.unwrap_or_default();
+        let log: ChangeLog = state::load(&Files::view(source), CHANGE_LOG_FILE)?.unwrap_or_default();
+        let installed_log: ChangeLog = state::load(&Files::view(target), CHANGE_LOG_FILE)?.unwrap_or_default();
         if is_of_this_site && log.count < installed_log.count && !is_forced {
             let why = "it is older than the installed files, so installing it could restore a removed admin or \
                  a retired key. Install from the current site directory, or add --force";
@@ -246,10 +246,10 @@ impl Installation {
         let mut writes = Vec::new();
         let mut versions = Versions::new();
 
-        for name in list(source, &stays_in_site)? {
+        for name in list_files(source, &is_never_installed)? {
             let path = target.join(&name);
-            let new = content(&source.join(&name))?.unwrap_or_default();
-            let found = content(&path)?;
+            let new = read_if_exists(&source.join(&name))?.unwrap_or_default();
+            let found = read_if_exists(&path)?;
             let base = bases.remove(&name);
 
             let result = match &found {
@@ -258,10 +258,10 @@ impl Installation {
                     winner.choose(found, &new).clone()
                 }
                 // The package's placeholder has no edits to keep, so it falls through and is replaced.
-                Some(found) if *found != new && !is_of_package(&name, found) => {
+                Some(found) if *found != new && !is_package_placeholder(&name, found) => {
                     let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
                     if name == "rules.yaml" {
-                        file.follow_operators(&operators(target), &operators(source), renames)?;
+                        file.apply_operator_changes(&operators_in(target), &operators_in(source), renames)?;
                     }
                     file.merge(&new, &mut conflicts)
                 }
@@ -273,15 +273,15 @@ impl Installation {
                     source.join(&name).metadata().is_ok_and(|meta| meta.mode() & OWNER_EXECUTE != 0);
                 writes.push(FileToInstall { path, bytes: result, is_program });
             }
-            versions.insert(name.clone(), version(&name, &new));
+            versions.insert(name.clone(), recorded_version(&name, &new));
         }
 
-        conflicts.refuse()?;
+        conflicts.require_none()?;
         Ok(Self { writes, versions, log })
     }
 
     /// Does nothing for a copy of `provisioner/` that lies in no site.
-    fn note_in_site(&self, site: &Path) -> Result<(), SiteError> {
+    fn record_in_site(&self, site: &Path) -> Result<(), SiteError> {
         let Some(access) = access_of(&site.join(state::STATE)) else { return Ok(()) };
 
         let path = site.join(LAST_INSTALLED);
@@ -289,9 +289,9 @@ impl Installation {
     }
 
     fn run(&self, target: &Path, group: Option<u32>) -> Result<(), SiteError> {
-        let usual = usual_access(target, group);
-        let mask = if usual.mode & GROUP_READ == 0 { 0o700 } else { 0o750 };
-        let access = |mode: u32| FileAccess { mode: mode & mask, ..usual };
+        let default_access = access_for_new_files(target, group);
+        let mask = if default_access.mode & GROUP_READ == 0 { 0o700 } else { 0o750 };
+        let access = |mode: u32| FileAccess { mode: mode & mask, ..default_access };
 
         for FileToInstall { path, bytes, is_program } in &self.writes {
             // A file keeps its permissions unless everybody may read it: a placeholder may get secrets now.
@@ -302,7 +302,7 @@ impl Installation {
             replace(path, bytes, wanted).map_err(unwritable(path))?;
         }
 
-        for (name, text) in [(INSTALLED, state::encode(&self.versions)), (CHANGES, state::encode(&self.log))]
+        for (name, text) in [(INSTALLED, state::encode(&self.versions)), (CHANGE_LOG_FILE, state::encode(&self.log))]
         {
             let path = target.join(name);
             replace(&path, text.as_bytes(), access(0o600)).map_err(unwritable(&path))?;
@@ -313,7 +313,7 @@ impl Installation {
 
 /// New files are for those who may read the installed token, or else for the service's group, or else for the
 /// directory's owner.
-fn usual_access(target: &Path, group: Option<u32>) -> FileAccess {
+fn access_for_new_files(target: &Path, group: Option<u32>) -> FileAccess {
     if let Some(access) = access_of(&target.join("admin.token")) {
         return access;
     }
@@ -342,7 +342,7 @@ fn credential_winner(
     found: &[u8],
     conflicts: &mut Conflicts<'_>,
 ) -> Side {
-    let is_replaced = base.is_some_and(|base| base.0.starts_with(DIGEST) && *base != version(name, found));
+    let is_replaced = base.is_some_and(|base| base.0.starts_with(DIGEST_PREFIX) && *base != recorded_version(name, found));
     if !is_replaced {
         return Side::New;
     }
@@ -365,13 +365,13 @@ impl InstalledFile<'_> {
     /// Applies the changes of admins and readers to an edited rules.yaml, because a removed admin must also
     /// leave the access policies that exist only here. The base gets the same changes, so that the merge
     /// doesn't take them for local edits.
-    fn follow_operators(
+    fn apply_operator_changes(
         &mut self,
         before: &Description,
         after: &Description,
         renames: &[(String, String)],
     ) -> Result<(), SiteError> {
-        let is_edited = self.base != Some(version(self.name, &self.found));
+        let is_edited = self.base != Some(recorded_version(self.name, &self.found));
         if !is_edited || before == after {
             return Ok(());
         }
@@ -390,7 +390,7 @@ impl InstalledFile<'_> {
         let Self { name, path, base, found } = self;
         let shown = path.display().to_string();
 
-        let is_unchanged_in_site = base == Some(version(name, new));
+        let is_unchanged_in_site = base == Some(recorded_version(name, new));
         if is_unchanged_in_site {
             return found;
         }
@@ -402,14 +402,14 @@ impl InstalledFile<'_> {
             return conflicts.add(&shown, why).choose(found, new.clone());
         }
 
-        let is_unedited = base == Some(version(name, &found));
+        let is_unedited = base == Some(recorded_version(name, &found));
         if is_unedited {
             return new.clone();
         }
 
         // Both sides have changed. They can only be merged if all three versions are known as text.
         if let Some(SecretText(base)) = &base
-            && !base.starts_with(DIGEST)
+            && !base.starts_with(DIGEST_PREFIX)
             && let Ok(found) = decode(&found)
             && let Ok(new) = decode(new)
         {
@@ -424,7 +424,7 @@ impl InstalledFile<'_> {
 
 /// A description with just the operators that the provisioner's files in this directory know, and the kind of
 /// network. That is all that `callers::update` needs.
-fn operators(folder: &Path) -> Description {
+fn operators_in(folder: &Path) -> Description {
     // Only a network with certificates has this file.
     let mut description =
         Description { certificates: folder.join("image.public").exists(), ..Description::default() };
@@ -449,7 +449,7 @@ fn is_credential(name: &str) -> bool {
 }
 
 /// Whether it is a configuration that sets no more than that of the package.
-fn is_of_package(name: &str, bytes: &[u8]) -> bool {
+fn is_package_placeholder(name: &str, bytes: &[u8]) -> bool {
     const PACKAGED: &str = include_str!("../../packaging/provisioner.yaml");
     let sets_nothing =
         |line: &str| line.starts_with('#') || PACKAGED.lines().any(|packaged| packaged == line);
@@ -458,11 +458,11 @@ fn is_of_package(name: &str, bytes: &[u8]) -> bool {
 }
 
 /// What is recorded of a file: its text, or only its digest if it is large, binary or a credential.
-fn version(name: &str, bytes: &[u8]) -> SecretText {
+fn recorded_version(name: &str, bytes: &[u8]) -> SecretText {
     let is_small = u64::try_from(bytes.len()).is_ok_and(|size| size <= SMALL_FILE);
     match str::from_utf8(bytes) {
         Ok(text) if is_small && !is_credential(name) => SecretText(text.to_owned().into()),
-        _ => SecretText(format!("{DIGEST}{}", digest(bytes)).into()),
+        _ => SecretText(format!("{DIGEST_PREFIX}{}", digest(bytes)).into()),
     }
 }
 
@@ -491,7 +491,7 @@ impl StateMove {
         }
 
         // After an interrupted move, both have the same journal.
-        if to.join(JOURNAL).exists() && content(&to.join(JOURNAL))? != content(&from.join(JOURNAL))? {
+        if to.join(JOURNAL).exists() && read_if_exists(&to.join(JOURNAL))? != read_if_exists(&from.join(JOURNAL))? {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because both {} and {} contain a journal. Decide which server records and \
                  host key bindings to keep, and move the other directory away",
@@ -508,15 +508,15 @@ impl StateMove {
             None => None,
         };
 
-        // Otherwise the instance would take the copy for a backup.
+        // Without this marker, the instance would treat the copied journal as a restored backup.
         let marker = self.to.join(quartermaster_actors::journal::MOVED_FILE);
         replace(&marker, &[], FileAccess { mode: 0o600, user, group }).map_err(unwritable(&marker))?;
 
         // The journal comes last, because it is useless without its key.
-        let mut names = list(&self.from, &|name| name == "lock")?;
+        let mut names = list_files(&self.from, &|name| name == "lock")?;
         names.sort_by_key(|name| name == JOURNAL);
         for name in names {
-            let bytes = content(&self.from.join(&name))?.unwrap_or_default();
+            let bytes = read_if_exists(&self.from.join(&name))?.unwrap_or_default();
             let path = self.to.join(name);
             replace(&path, &bytes, FileAccess { mode: 0o600, user, group }).map_err(unwritable(&path))?;
         }
@@ -525,8 +525,7 @@ impl StateMove {
     }
 }
 
-/// Reads a whole file. `None` if it doesn't exist.
-fn content(path: &Path) -> Result<Option<Bytes>, SiteError> {
+fn read_if_exists(path: &Path) -> Result<Option<Bytes>, SiteError> {
     let metadata = match path.metadata() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         result => result.map_err(unreadable(path))?,
@@ -534,8 +533,8 @@ fn content(path: &Path) -> Result<Option<Bytes>, SiteError> {
     read_bytes(path, metadata.len()).map(Some).map_err(unreadable(path))
 }
 
-/// The files below a directory. `is_skipped` only sees the names at the top.
-fn list(folder: &Path, is_skipped: &dyn Fn(&str) -> bool) -> Result<Vec<String>, SiteError> {
+/// `is_skipped` only sees the names at the top.
+fn list_files(folder: &Path, is_skipped: &dyn Fn(&str) -> bool) -> Result<Vec<String>, SiteError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).map_err(unreadable(folder))? {
         let path = entry.map_err(unreadable(folder))?.path();
@@ -546,7 +545,7 @@ fn list(folder: &Path, is_skipped: &dyn Fn(&str) -> bool) -> Result<Vec<String>,
         }
 
         if path.is_dir() {
-            names.extend(list(&path, &|_| false)?.iter().map(|below| format!("{name}/{below}")));
+            names.extend(list_files(&path, &|_| false)?.iter().map(|below| format!("{name}/{below}")));
         } else if path.is_file() {
             names.push(name.to_owned());
         }

@@ -26,19 +26,19 @@ fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, SiteError> {
     Ok(bytes)
 }
 
-pub(crate) fn password() -> Result<Zeroizing<String>, SiteError> {
+pub(crate) fn random_password() -> Result<Zeroizing<String>, SiteError> {
     Ok(Zeroizing::new(hex::encode(random::<24>()?.as_slice())))
 }
 
 /// Creates the key with which an operator's commands are encrypted.
-pub(super) fn control_key() -> Result<Zeroizing<String>, SiteError> {
+pub(super) fn random_control_key() -> Result<Zeroizing<String>, SiteError> {
     Ok(Zeroizing::new(hex::encode(random::<32>()?.as_slice())))
 }
 
 /// Creates an Ed25519 key, and adds its file `NAME.seed`.
-pub(crate) fn seed(name: &str, files: &mut Files) -> Result<SigningKey, SiteError> {
+pub(crate) fn create_seed(name: &str, files: &mut Files) -> Result<SigningKey, SiteError> {
     let seed = random()?;
-    files.secret(format!("{name}.seed"), hex::encode(seed.as_slice()));
+    files.put_secret(format!("{name}.seed"), hex::encode(seed.as_slice()));
     Ok(SigningKey::from_seed(&seed))
 }
 

@@ -1,7 +1,7 @@
 //! Where the files of a site are written, and where they are used.
 //!
-//! Files are written below the site directory, and often copied to another machine. Their *home* is the absolute path
-//! at which they are used, and so the one that the generated configurations contain.
+//! Files are written below the site directory, and often copied to another machine. Their install directory is the
+//! absolute path at which they are used, and so the one that the generated configurations contain.
 //!
 //! If the site has joined an existing network, the brokers are not its own, and share one directory of additions.
 
@@ -42,28 +42,26 @@ impl SiteOperator {
     }
 }
 
-/// `dir` is always the site directory.
 impl Description {
     /// Whether the provisioner runs as the packaged service or from the Helm chart, which have fixed paths.
     pub(super) const fn is_packaged(&self) -> bool {
         self.service || self.kubernetes
     }
 
-    /// Where the provisioner's files are used.
-    pub(crate) fn provisioner_home(&self, dir: &Path) -> String {
+    pub(crate) fn provisioner_install_dir(&self, site_dir: &Path) -> String {
         match &self.provisioner_folder {
             Some(folder) => folder.clone(),
             None if self.is_packaged() => SERVICE_FOLDER.to_owned(),
-            None => dir.join("provisioner").display().to_string(),
+            None => site_dir.join("provisioner").display().to_string(),
         }
     }
 
-    pub(super) fn state_dir(&self, dir: &Path) -> String {
-        if self.is_packaged() { SERVICE_STATE.to_owned() } else { self.provisioner_home(dir) + "/state" }
+    pub(super) fn state_dir(&self, site_dir: &Path) -> String {
+        if self.is_packaged() { SERVICE_STATE.to_owned() } else { self.provisioner_install_dir(site_dir) + "/state" }
     }
 
-    /// Where the files of this broker are written.
-    pub(super) fn folder_of(&self, broker: &ServerAddress) -> String {
+    /// Relative to the site directory.
+    pub(super) fn broker_subdirectory(&self, broker: &ServerAddress) -> String {
         if self.brokers.len() == 1 || self.joined {
             return "broker".to_owned();
         }
@@ -78,38 +76,37 @@ impl Description {
         }
     }
 
-    /// Where the files of this broker are used.
-    pub(crate) fn broker_home(&self, dir: &Path, broker: &ServerAddress) -> String {
+    pub(crate) fn broker_install_dir(&self, site_dir: &Path, broker: &ServerAddress) -> String {
         match self.broker_folder.as_deref() {
             // Only a single broker beside a provisioner that is started by hand runs from the site directory.
             None if self.is_packaged() || self.joined || self.brokers.len() > 1 => BROKER_FOLDER.to_owned(),
-            None | Some(HERE) => dir.join(self.folder_of(broker)).display().to_string(),
+            None | Some(HERE) => site_dir.join(self.broker_subdirectory(broker)).display().to_string(),
             Some(folder) => folder.to_owned(),
         }
     }
 
     /// Where JetStream keeps its data. Each of the `resets` to empty storage takes a new, numbered directory, so the
     /// old data stays on disk.
-    pub(super) fn broker_store(&self, dir: &Path, broker: &ServerAddress, resets: u32) -> String {
-        let home = self.broker_home(dir, broker);
+    pub(super) fn broker_store(&self, site_dir: &Path, broker: &ServerAddress, resets: u32) -> String {
+        let install_dir = self.broker_install_dir(site_dir, broker);
         let folder = match &self.broker_data {
             Some(folder) => folder.clone(),
             // Data doesn't belong in /etc.
-            None if home.starts_with("/etc/") => BROKER_DATA.to_owned(),
-            None => format!("{home}/streams"),
+            None if install_dir.starts_with("/etc/") => BROKER_DATA.to_owned(),
+            None => format!("{install_dir}/streams"),
         };
         if resets == 0 { folder } else { format!("{folder}-{}", resets.saturating_add(1)) }
     }
 
     /// Whether two brokers on one host would use the same directory for their data.
-    pub(super) fn has_colliding_brokers(&self, dir: &Path) -> bool {
+    pub(super) fn has_colliding_brokers(&self, site_dir: &Path) -> bool {
         let brokers = self.own_brokers();
         let stores: BTreeSet<_> =
-            brokers.iter().map(|broker| (broker.host(), self.broker_store(dir, broker, 0))).collect();
+            brokers.iter().map(|broker| (broker.host(), self.broker_store(site_dir, broker, 0))).collect();
         stores.len() < brokers.len()
     }
 
-    /// The brokers whose files the site has.
+    /// The brokers whose files are in the site directory.
     pub(super) fn own_brokers(&self) -> &[ServerAddress] {
         if self.joined { &[] } else { &self.brokers }
     }

@@ -4,8 +4,6 @@
 //! counts as the one that was applied last. Then the texts that `init` must have written are reconstructed,
 //! so that later merges can tell what the operator has edited. They go into the site's history, with every
 //! list of brokers that servers may still use.
-//!
-//! The first broker is adopted last. So where the brokers differ, it counts, and the others are edits.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +14,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::credentials::IMAGE_TOKEN;
-use super::description::{address, host, written};
+use super::description::{parse_address, parse_host, host_and_port};
 use super::files::{digest, unusable};
 use super::install::key_directory;
 use super::layout::{BROKER_DATA, SERVICE_FOLDER};
@@ -28,16 +26,15 @@ use crate::config::INITIALISED_FILE;
 
 const CHORIA_CFG: &str = "provisioner/choria.cfg";
 /// The digests of the files in `image/` that `init` wrote before sites had descriptions.
-const RELEASED_IMAGE: [&str; 3] = [
+const OLD_IMAGE_DIGESTS: [&str; 3] = [
     "99ece6bd65ced83a469eae7e578f7587fb92e26865806e6a7939c69ab7404978",
     "ae980abf5a52c6fa6ac7ae2b1de146dede910919460c2c9f7527238bf92b2e43",
     "1bdacb24a7346f17974daf23a66aa6f36c04f0d71ac5b746d0a7b3ffbe99f1b8",
 ];
 /// The same for vault/setup.sh, without its lines with the site's address and names.
-const RELEASED_VAULT_SETUP: &str = "89b490c09644277e34e08c3ba3e5130493f95d28df2f6850773f166938b45e34";
+const OLD_VAULT_SETUP_DIGEST: &str = "89b490c09644277e34e08c3ba3e5130493f95d28df2f6850773f166938b45e34";
 
-/// The string at a JSON pointer, such as `/token`.
-fn text<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
+fn string_at<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
     values.pointer(pointer)?.as_str()
 }
 
@@ -48,7 +45,7 @@ pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
 
     let Shared { token, password, .. } = &mut site.shared;
     for (secret, key) in [(token, "/token"), (password, "/broker_provisioning_password")] {
-        if let Some(value) = text(&values, key) {
+        if let Some(value) = string_at(&values, key) {
             *secret = Zeroizing::new(value.to_owned());
         }
     }
@@ -67,12 +64,12 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     site.shared = shared_values(site, &configuration)?;
     follow_edited_secrets(site)?;
 
-    let origin = original_folder(site, &choria_cfg)?;
-    let default_home = site.description.provisioner_home(&origin);
-    let home = key_directory(&choria_cfg).map(|folder| folder.display().to_string());
-    site.description.provisioner_folder = home.filter(|home| *home != default_home);
+    let original_dir = original_folder(site, &choria_cfg)?;
+    let default_install_dir = site.description.provisioner_install_dir(&original_dir);
+    let install_dir = key_directory(&choria_cfg).map(|folder| folder.display().to_string());
+    site.description.provisioner_folder = install_dir.filter(|install_dir| *install_dir != default_install_dir);
 
-    adopt_brokers(site, &origin)?;
+    adopt_brokers(site, &original_dir)?;
     adopt_image(site)?;
 
     let sets_status_file =
@@ -86,7 +83,7 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
 
     // The files already match this description, so it counts as the one that was applied last.
     site.applied = site.description.clone();
-    reconstruct_generated(site, origin)?;
+    reconstruct_generated(site, original_dir)?;
     site.notes.push(
         "site.yaml was derived from the existing files in this directory. Check that its \
          `instances` lists the machines that run Quartermaster."
@@ -124,12 +121,12 @@ fn describe(files: &Files, configuration: &Value, choria_cfg: &str) -> Result<De
     let mut description = Description {
         certificates: settings::value(choria_cfg, "plugin.security.provider") != Some("choria"),
         joined: files.has("broker/additions.conf") || !has_own_brokers,
-        vault: text(configuration, "/certificates/vault/address").map(str::to_owned),
+        vault: string_at(configuration, "/certificates/vault/address").map(str::to_owned),
         admission: configuration.get("admission").is_some_and(Value::is_object),
         service: key_directory(choria_cfg) == Some(Path::new(SERVICE_FOLDER)),
         ..Description::default()
     };
-    if let Some(listen) = text(configuration, "/listen").and_then(|text| text.parse().ok()) {
+    if let Some(listen) = string_at(configuration, "/listen").and_then(|text| text.parse().ok()) {
         description.listen = listen;
     }
 
@@ -181,7 +178,7 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         let client = site.files.get("client/client.conf")?.unwrap_or_default();
         let keys = [
             settings::value(&client, "plugin.security.issuer.choria.public"),
-            text(configuration, "/jwt_verify_cert"),
+            string_at(configuration, "/jwt_verify_cert"),
         ];
         let issuer = keys.into_iter().flatten().find_map(public_key);
         let issuer = issuer.ok_or_else(|| {
@@ -220,13 +217,14 @@ fn original_folder(site: &Site, choria_cfg: &str) -> Result<PathBuf, SiteError> 
     }
 }
 
-fn adopt_brokers(site: &mut Site, origin: &Path) -> Result<(), SiteError> {
+fn adopt_brokers(site: &mut Site, original_dir: &Path) -> Result<(), SiteError> {
     let brokers = site.description.brokers.clone();
-    site.history.broker_lists.insert(brokers.iter().map(written).collect());
+    site.history.broker_lists.insert(brokers.iter().map(host_and_port).collect());
 
-    // The first broker is adopted last. So where the brokers differ, it counts, and the others are edits.
+    // The first broker is adopted last, so its settings go into the description. Where the other brokers differ, that
+    // counts as an edit.
     for broker in brokers.iter().rev() {
-        adopt_broker(site, origin, broker)?;
+        adopt_broker(site, original_dir, broker)?;
         adopt_former_names(site, broker)?;
     }
 
@@ -241,10 +239,10 @@ fn adopt_brokers(site: &mut Site, origin: &Path) -> Result<(), SiteError> {
 }
 
 /// Takes the directories, the system password and the broker's name in its cluster from its configuration.
-fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Result<(), SiteError> {
+fn adopt_broker(site: &mut Site, original_dir: &Path, broker: &ServerAddress) -> Result<(), SiteError> {
     let Site { description, files, history, shared, .. } = site;
 
-    let folder = description.folder_of(broker);
+    let folder = description.broker_subdirectory(broker);
     let name = format!("{folder}/{}", if description.joined { "additions.conf" } else { "broker.conf" });
     if !description.joined && !files.has(&name) {
         return Err(unusable(
@@ -257,13 +255,13 @@ fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Resul
 
     // The description only names directories that differ from the default, which applies while the key is unset.
     description.broker_folder = None;
-    let default_home = description.broker_home(origin, broker);
-    let home = key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
-    let home = home.filter(|home| home.is_absolute()).map(|home| home.display().to_string());
-    description.broker_folder = home.filter(|home| *home != default_home);
+    let default_install_dir = description.broker_install_dir(original_dir, broker);
+    let install_dir = key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
+    let install_dir = install_dir.filter(|install_dir| install_dir.is_absolute()).map(|install_dir| install_dir.display().to_string());
+    description.broker_folder = install_dir.filter(|install_dir| *install_dir != default_install_dir);
 
     description.broker_data = None;
-    let default_store = description.broker_store(origin, broker, 0);
+    let default_store = description.broker_store(original_dir, broker, 0);
     let store = network("stream.store").filter(|store| store.starts_with('/')).map(str::to_owned);
     description.broker_data = store.filter(|store| *store != default_store);
 
@@ -271,20 +269,20 @@ fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Resul
         shared.system_password = Zeroizing::new(password.to_owned());
     }
     if let Some(identity) = settings::value(&text, "identity") {
-        history.members.insert(written(broker), identity.to_owned());
+        history.members.insert(host_and_port(broker), identity.to_owned());
     }
     Ok(())
 }
 
 /// Records the other names in a broker's certificate as former names, so that a new certificate keeps them.
 fn adopt_former_names(site: &mut Site, broker: &ServerAddress) -> Result<(), SiteError> {
-    let folder = site.description.folder_of(broker);
+    let folder = site.description.broker_subdirectory(broker);
     let Some(pem) = site.files.get(&format!("{folder}/broker.pem"))? else { return Ok(()) };
     let Some(certificate) = CertificateFacts::first(&pem) else { return Ok(()) };
 
     for name in certificate.names {
-        if let Ok(name) = host(&name)
-            && let Ok(former) = address(&format!("{name}:{}", broker.port()))
+        if let Ok(name) = parse_host(&name)
+            && let Ok(former) = parse_address(&format!("{name}:{}", broker.port()))
             && !site.description.brokers.contains(&former)
         {
             site.description.former_brokers.insert(former, broker.clone());
@@ -298,16 +296,16 @@ fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
     let token = site.files.get(IMAGE_TOKEN)?.unwrap_or_default();
     let Ok(claims) = parse_provisioning(token.trim()) else { return Ok(()) };
 
-    site.description.srv_domain = host(&claims.chsrv).ok();
-    let brokers = claims.chu.split(',').filter_map(|url| address(url).ok());
-    site.history.broker_lists.insert(brokers.map(|broker| written(&broker)).collect());
+    site.description.srv_domain = parse_host(&claims.chsrv).ok();
+    let brokers = claims.chu.split(',').filter_map(|url| parse_address(url).ok());
+    site.history.broker_lists.insert(brokers.map(|broker| host_and_port(&broker)).collect());
     Ok(())
 }
 
 /// Records what the earlier `init` wrote for this description. Whatever differs from that is an edit.
-fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteError> {
+fn reconstruct_generated(site: &mut Site, original_dir: PathBuf) -> Result<(), SiteError> {
     // The files contain the path of the directory in which they were written.
-    let dir = std::mem::replace(&mut site.dir, origin);
+    let dir = std::mem::replace(&mut site.dir, original_dir);
     let generated = texts::generate(site);
     site.dir = dir;
 
@@ -336,14 +334,14 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
                     }
                 }
             }
-            "setup.sh" if is_released_vault_setup(&found) => text = found,
+            "setup.sh" if is_unedited_old_vault_setup(&found) => text = found,
             "setup.sh" if found.contains("sys/auth/token/tune") => {
                 let note = "Warning: your edited vault/setup.sh raises the maximum TTL of all tokens in Vault. \
                      Delete its line with `sys/auth/token/tune`, and see the upgrade steps of 0.3.0 in CHANGELOG.md.";
                 site.notes.push(note.to_owned());
             }
             // An unedited script of that release is its own base, so the next merge replaces it with today's.
-            _ if RELEASED_IMAGE.contains(&digest(found.as_bytes()).as_str()) => text = found,
+            _ if OLD_IMAGE_DIGESTS.contains(&digest(found.as_bytes()).as_str()) => text = found,
             _ => {}
         }
         site.history.generated.insert(file.name, SecretText(text));
@@ -351,7 +349,7 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
     Ok(())
 }
 
-fn is_released_vault_setup(script: &str) -> bool {
+fn is_unedited_old_vault_setup(script: &str) -> bool {
     let is_common = |line: &&str| !line.contains("VAULT_ADDR=") && !line.contains("allowed_domains=");
-    digest(script.lines().filter(is_common).collect::<String>().as_bytes()) == RELEASED_VAULT_SETUP
+    digest(script.lines().filter(is_common).collect::<String>().as_bytes()) == OLD_VAULT_SETUP_DIGEST
 }

@@ -164,7 +164,7 @@ impl FolderArgs {
         const SEED: &str = "offline/issuer.seed";
         match &self.issuer {
             Some(file) => keys::load_issuer(file),
-            None => keys::parse_seed(&offline(files, SEED, ", or use --issuer")?, &files.path(SEED)),
+            None => keys::parse_seed(&read_offline_file(files, SEED, ", or use --issuer")?, &files.path(SEED)),
         }
     }
 
@@ -173,11 +173,11 @@ impl FolderArgs {
             return keys::load_authority(file, self.ca_key.as_deref());
         }
 
-        let chain = offline(files, "offline/ca.pem", ", or use --ca")?;
+        let chain = read_offline_file(files, "offline/ca.pem", ", or use --ca")?;
         let key = match &self.ca_key {
             Some(file) => files::read_lossy(file)?,
             None if chain.contains("PRIVATE KEY") => chain.clone(),
-            None => offline(files, "offline/ca.key", ", or use --ca")?,
+            None => read_offline_file(files, "offline/ca.key", ", or use --ca")?,
         };
         let authority = Authority::from_pem(&chain, &key)
             .map_err(|error| unusable(&files.path("offline/ca.pem"), causes(&error)))?;
@@ -187,7 +187,7 @@ impl FolderArgs {
 
 /// Reads a file of `offline/`, which is usually kept on another machine. `alternative` ends the error
 /// message.
-fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
+fn read_offline_file(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
     files.get(name)?.ok_or_else(|| {
         SiteError::Usage(format!(
             "this command needs {name}, which is missing: copy \
@@ -214,7 +214,7 @@ pub(crate) struct Site {
     args: FolderArgs,
     /// Missing files below these paths are made. Others are assumed to have been moved to where they are
     /// used.
-    missing: Vec<PathBuf>,
+    paths_to_recreate: Vec<PathBuf>,
     /// The old and the new name of each operator that this change renames.
     renames: Vec<(String, String)>,
     /// Accept a change that can lock servers out, or lose state.
@@ -236,7 +236,7 @@ impl Site {
             history: History::default(),
             args: args.clone(),
             // Every file is below the empty path, so all of them are made.
-            missing: vec![PathBuf::new()],
+            paths_to_recreate: vec![PathBuf::new()],
             renames: Vec::new(),
             is_forced: false,
             notes: Vec::new(),
@@ -255,13 +255,13 @@ impl Site {
         }
 
         site.files = Files::lock(&site.dir, args.dry_run)?;
-        site.missing.clear();
+        site.paths_to_recreate.clear();
 
         if let Some(stored) = StoredSite::read(&site.files)? {
             site.applied = stored.description(&site.files)?;
             site.shared = stored.shared;
             site.history = stored.history;
-            // Instances use the secrets in provisioner.yaml, so an edit there goes before the stored ones.
+            // Instances use the secrets in provisioner.yaml, so an edit there takes precedence over the stored ones.
             migrate::follow_edited_secrets(&mut site)?;
         } else {
             migrate::adopt(&mut site)?;
@@ -269,7 +269,7 @@ impl Site {
         site.applied_token = site.shared.token.clone();
 
         site.description = match site.files.get(DESCRIPTION)? {
-            Some(text) => site.applied.edited(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
+            Some(text) => site.applied.with_edits(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
             None => site.applied.clone(),
         };
         Ok(site)
@@ -296,14 +296,14 @@ impl Site {
         Ok(report)
     }
 
-    /// Whether this file is missing and was asked for.
-    fn is_wanted(&self, name: &str) -> bool {
+    /// True if the file is missing and lies below one of `paths_to_recreate`.
+    fn should_recreate(&self, name: &str) -> bool {
         // This key signs the credentials of all servers, so naming its directory is not enough to replace it.
         let is_signer = name.starts_with("provisioner/signer.");
         let covers = |path: &PathBuf| {
             Path::new(name).starts_with(path) && !(is_signer && path == Path::new("provisioner"))
         };
-        self.missing.iter().any(covers) && !self.files.has(name)
+        self.paths_to_recreate.iter().any(covers) && !self.files.has(name)
     }
 
     /// Loads the key that signs the network's tokens, and refuses that of another network.
@@ -316,13 +316,13 @@ impl Site {
         Ok(key)
     }
 
-    /// The CA and the text of its key.
+    /// Loads the CA, and also returns the text of its key.
     pub(crate) fn authority(&self) -> Result<(Authority, Zeroizing<String>), SiteError> {
         self.args.load_authority(&self.files)
     }
 
     /// A configuration with which commands on this machine reach the instances.
-    pub(crate) fn provisioner_file(&self) -> PathBuf {
+    pub(crate) fn control_config_path(&self) -> PathBuf {
         install::control_file(self.dir.join(INITIALISED_FILE))
     }
 }

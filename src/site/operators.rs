@@ -13,23 +13,23 @@ use super::{Site, SiteError, callers, keys};
 
 pub(super) const RULES: &str = "provisioner/rules.yaml";
 
-/// Asks the instances, with the credentials in this configuration, and describes the valid invitations of these
-/// admins.
+/// Given the names of admins and a configuration with credentials, asks the instances for the valid invitations of
+/// those admins, and describes them.
 pub(crate) type DescribeInvitations = fn(&[String], PathBuf) -> String;
 
 impl Site {
     /// Adds a note on the invitations of those who stop being admins. These still admit machines afterwards.
     pub(super) fn note_invitations(&mut self, describe: DescribeInvitations) -> Result<(), SiteError> {
-        let mut former = self.applied.admins.clone();
-        former.retain(|name| !self.description.admins.contains(name));
-        if former.is_empty() {
+        let mut former_admins = self.applied.admins.clone();
+        former_admins.retain(|name| !self.description.admins.contains(name));
+        if former_admins.is_empty() {
             return Ok(());
         }
 
         // An edit of provisioner.yaml may have turned admission on.
-        let is_overruled = self.overrides()?.iter().any(|edit| edit.key == "admission");
-        if self.applied.admission || is_overruled {
-            let note = describe(&former, self.provisioner_file());
+        let is_admission_overridden = self.overrides()?.iter().any(|edit| edit.key == "admission");
+        if self.applied.admission || is_admission_overridden {
+            let note = describe(&former_admins, self.control_config_path());
             self.notes.push(note);
         }
         Ok(())
@@ -50,7 +50,7 @@ impl Site {
         }
 
         for operator in &after {
-            self.admit_operator(operator)?;
+            self.register_operator(operator)?;
         }
 
         if before == after { Ok(()) } else { self.update_policies() }
@@ -69,7 +69,7 @@ impl Site {
     }
 
     /// Refuses the name of a removed operator, and makes a control key if the operator needs one.
-    fn admit_operator(&mut self, operator: &SiteOperator) -> Result<(), SiteError> {
+    fn register_operator(&mut self, operator: &SiteOperator) -> Result<(), SiteError> {
         let name = &operator.name;
         let was_removed = self.history.removed_operators.remove(name);
         if was_removed && !self.is_forced {
@@ -81,11 +81,11 @@ impl Site {
         }
 
         // The control key lies beside the credentials, so it is replaced when those have been lost. The user says so
-        // with `site apply --missing`, which `is_wanted` reflects.
+        // with `site apply --missing`.
         let ending = if self.description.uses_tokens() { "seed" } else { "key" };
-        let is_lost = self.is_wanted(&format!("{}.{ending}", operator.stem()));
-        if is_lost || !self.history.control_keys.contains_key(name) {
-            self.history.control_keys.insert(name.clone(), SecretText(keys::control_key()?));
+        let has_lost_credentials = self.should_recreate(&format!("{}.{ending}", operator.stem()));
+        if has_lost_credentials || !self.history.control_keys.contains_key(name) {
+            self.history.control_keys.insert(name.clone(), SecretText(keys::random_control_key()?));
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Site {
         if let Some(rules) = self.files.get(RULES)? {
             let rules = callers::update(&rules, &self.applied, &self.description, &self.renames);
             self.notes.extend(callers::advice(&rules, &self.applied, &self.description));
-            self.files.secret(RULES, rules);
+            self.files.put_secret(RULES, rules);
         }
 
         if !self.uses_rules()? {

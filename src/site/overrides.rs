@@ -17,11 +17,11 @@ type ReadValue = fn(&Value) -> Value;
 
 /// Each key, and how to read it from provisioner.yaml.
 const IN_CONFIGURATION: [(&str, ReadValue); 5] = [
-    ("vault", |values| at(values, "/certificates/vault/address").as_str().map(without_credentials).into()),
-    ("names", |values| at(values, "/certificates/names")),
-    ("admission", |values| (!at(values, "/admission").is_null()).into()),
+    ("vault", |values| value_at(values, "/certificates/vault/address").as_str().map(without_credentials).into()),
+    ("names", |values| value_at(values, "/certificates/names")),
+    ("admission", |values| (!value_at(values, "/admission").is_null()).into()),
     ("cluster", is_cluster),
-    ("listen", |values| at(values, "/listen")),
+    ("listen", |values| value_at(values, "/listen")),
 ];
 
 pub(super) struct Override {
@@ -31,13 +31,13 @@ pub(super) struct Override {
     pub file: &'static str,
 }
 
-fn at(values: &Value, pointer: &str) -> Value {
+fn value_at(values: &Value, pointer: &str) -> Value {
     values.pointer(pointer).cloned().unwrap_or_default()
 }
 
 fn is_cluster(values: &Value) -> Value {
-    let has_mode = at(values, "/cluster/mode").as_str().is_some_and(|mode| mode != "off");
-    (has_mode || at(values, "/leader_election") == true).into()
+    let has_mode = value_at(values, "/cluster/mode").as_str().is_some_and(|mode| mode != "off");
+    (has_mode || value_at(values, "/leader_election") == true).into()
 }
 
 impl Site {

@@ -33,7 +33,6 @@ use crate::unix_account::how_to_read;
 /// Renews all credentials in the directory, and returns the text for the user.
 pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {
     let dir = args.absolute_dir()?;
-    // `how_to_read` only returns advice if permissions keep this user from reading the file.
     if let Some(why) = how_to_read(&dir.join("provisioner/choria.cfg")) {
         return Err(unusable(&args.dir, why));
     }
@@ -41,7 +40,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     let mut files = Files::lock(&dir, false)?;
     let description = match StoredSite::read(&files)? {
         Some(stored) => stored.description(&files)?,
-        None => guess(&files)?,
+        None => guess_description(&files)?,
     };
 
     let (found, missing): (Vec<_>, Vec<_>) =
@@ -69,7 +68,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         let file = files.path(&name);
         if file.extension().is_some_and(|ending| ending == "jwt") {
             let renewed = renew_token(&file, &args.load_issuer(&files)?, validity)?;
-            files.secret(name, renewed);
+            files.put_secret(name, renewed);
             continue;
         }
 
@@ -84,21 +83,21 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
             continue;
         }
 
-        let left =
+        let ca_time_left =
             Duration::from_secs(authority.expires().saturating_sub(clock::now().seconds()).unsigned_abs());
-        if left < validity {
-            note = format!(", but the certificates expire together with their CA in {}", rounded(left));
+        if ca_time_left < validity {
+            note = format!(", but the certificates expire together with their CA in {}", rounded(ca_time_left));
         }
 
         match renew_certificate(&file, &authority, validity)? {
             Some(renewed) => {
                 let roots = files.get("provisioner/ca.pem")?.unwrap_or_else(|| authority.anchor().into());
                 require_accepted(&name, &renewed, &roots)?;
-                files.public(name, renewed);
+                files.put_public(name, renewed);
             }
             None => skipped.push(format!(
                 "{name}: this is the certificate of your own CA, which expires in {}",
-                rounded(left)
+                rounded(ca_time_left)
             )),
         }
     }
@@ -106,7 +105,6 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     if description.vault.is_some() {
         skipped.push("the CA and the token in Vault".to_owned());
     }
-    // A site that has joined an existing network uses that network's brokers.
     if description.joined {
         skipped.push("the brokers' credentials, which `init` did not create".to_owned());
     }
@@ -121,7 +119,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
 /// Lists the staged files and what was skipped. `note` continues the heading.
 fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> String {
     let mut report = vec![format!("Renewed for {}{note}:", rounded(validity))];
-    report.extend(files.names().map(|name| format!("  {name}")));
+    report.extend(files.staged_names().map(|name| format!("  {name}")));
     if !skipped.is_empty() {
         report.push(format!("\nNot renewed:\n  {}", skipped.join("\n  ")));
     }
@@ -132,7 +130,7 @@ fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> 
 }
 
 /// Guesses from the files of a directory without a description which credentials it should have.
-fn guess(files: &Files) -> Result<Description, SiteError> {
+fn guess_description(files: &Files) -> Result<Description, SiteError> {
     let uses_vault = files.has("vault/setup.sh") || files.has("provisioner/vault.token");
     let mut description = Description {
         certificates: ["provisioner/provisioner.pem", "client/admin.pem", "broker/ca.pem"]
@@ -167,7 +165,7 @@ fn credential_files(description: &Description, files: &Files) -> Vec<String> {
         }
     }
 
-    let folders = files.folders("broker").into_iter().map(|name| format!("broker/{name}"));
+    let folders = files.subdirectories("broker").into_iter().map(|name| format!("broker/{name}"));
     for folder in folders.chain(["broker".to_owned()]) {
         let others = ["jwt", "pem"].map(|ending| format!("{folder}/broker.{ending}"));
         names.extend(others.into_iter().filter(|name| files.has(name)));
@@ -203,25 +201,25 @@ fn renew_token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<S
     let text = read(file)?;
     let jwt = text.trim();
     let terms = token_terms(Some(validity))?;
-    let foreign = || unusable(file, "it was not signed by this issuer; move it away to renew the others");
+    let wrong_signer = || unusable(file, "it was not signed by this issuer; move it away to renew the others");
 
     if let Ok(claims) = parse_client(jwt) {
         if !has_signed(issuer, jwt) {
-            return Err(foreign());
+            return Err(wrong_signer());
         }
         return Ok(renew_client_token(claims, issuer, terms)?);
     }
 
     // Otherwise it is a broker's token. It may have expired, so it is verified as of the time of its signing.
     let key = VerifyKey::Ed25519(issuer.ed25519_public().unwrap_or_default());
-    let signed_at = parse_server(jwt).ok().and_then(|claims| claims.standard.iat).ok_or_else(foreign)?;
-    let claims = verify_server(jwt, &key, WallClock::from_seconds(signed_at)).map_err(|_| foreign())?;
+    let signed_at = parse_server(jwt).ok().and_then(|claims| claims.standard.iat).ok_or_else(wrong_signer)?;
+    let claims = verify_server(jwt, &key, WallClock::from_seconds(signed_at)).map_err(|_| wrong_signer())?;
 
     let broker_key = keys::load_issuer(&file.with_extension("seed"))?;
     let is_for_this_key = claims.standard.public_key == broker_key.ed25519_public().map(hex::encode);
     // A chained token was signed by a key below the issuer, and not by the issuer itself.
     if claims.standard.is_chained() || !is_for_this_key {
-        return Err(foreign());
+        return Err(wrong_signer());
     }
     Ok(broker_token(&claims.identity, &broker_key, issuer, terms)?)
 }
@@ -243,10 +241,10 @@ fn renew_certificate(
         return Ok(None);
     }
 
-    let foreign = || unusable(file, "it was not signed by this CA; move it away to renew the others");
-    let facts = old.first().and_then(|der| CertificateFacts::of(der)).ok_or_else(foreign)?;
+    let wrong_signer = || unusable(file, "it was not signed by this CA; move it away to renew the others");
+    let facts = old.first().and_then(|der| CertificateFacts::of(der)).ok_or_else(wrong_signer)?;
     if !leads_to(old, signer, clock::now().seconds()) {
-        return Err(foreign());
+        return Err(wrong_signer());
     }
 
     let terms = certificate_terms(validity)?;

@@ -4,10 +4,8 @@
 //! for that follow from the staged files and from the descriptions before and after the change. The commands in them
 //! are only printed, never run.
 //!
-//! Nothing has to be copied for a broker or an instance whose home is within the site. If the site has joined
-//! an existing network, others manage its brokers. An instance that ran alone has to share its records in
-//! JetStream before another one starts. Machine images contain provisioning.jwt, which tells new servers
-//! where the brokers are.
+//! Nothing has to be copied for a broker or an instance that runs from the site directory. If the site has joined an
+//! existing network, others manage its brokers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,8 +16,8 @@ use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
 use super::credentials::IMAGE_TOKEN;
-use super::description::{this_machine, written};
-use super::merge::yaml::flow;
+use super::description::{this_machine, host_and_port};
+use super::merge::yaml::flow_style;
 use super::operators::RULES;
 use super::overrides::Override;
 use super::texts::PKI;
@@ -30,7 +28,7 @@ const PACKAGED_BROKER_FILE: &str = "/etc/choria/broker.conf";
 pub(crate) const CREATE_SECRET: &str = "kubectl create secret generic quartermaster --from-file=provisioner/";
 
 /// The files that a running instance reads again when they change.
-const READ_AGAIN: [&str; 9] = [
+const RELOADED_FILES: [&str; 9] = [
     "rules.yaml",
     "operators.json",
     "ca.pem",
@@ -75,14 +73,14 @@ impl Report {
 
         let changed = differences.iter().map(|change| change.name.as_str()).collect();
         let mut steps = Steps { site, changed, list: Vec::new() };
-        steps.prepare();
-        steps.brokers();
-        steps.instances();
-        steps.servers_and_operators();
+        steps.add_preparations();
+        steps.add_broker_steps();
+        steps.add_instance_steps();
+        steps.add_server_and_operator_steps();
 
         let overrides = site.overrides()?.into_iter();
         let overrides =
-            overrides.map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow(&value)));
+            overrides.map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow_style(&value)));
 
         Ok(Self {
             weakenings: site.description.weakenings(&site.applied),
@@ -160,7 +158,7 @@ impl Steps<'_> {
     }
 
     fn add_commands(&mut self, sentence: impl Into<String>, commands: Vec<String>) {
-        self.list.push(OperatorStep { sentence: sentence.into(), commands: chained(commands) });
+        self.list.push(OperatorStep { sentence: sentence.into(), commands: chain_with_and(commands) });
     }
 
     /// The changed files directly in a directory.
@@ -170,7 +168,7 @@ impl Steps<'_> {
     }
 
     /// What has to be ready before anything restarts: DNS, the firewall and Vault.
-    fn prepare(&mut self) {
+    fn add_preparations(&mut self) {
         let Site { applied: before, description: after, .. } = self.site;
 
         // `former_brokers` keeps all renamings, so only those that this change adds need a step.
@@ -207,11 +205,11 @@ impl Steps<'_> {
         }
     }
 
-    fn brokers(&mut self) {
+    fn add_broker_steps(&mut self) {
         let site = self.site;
         let Site { applied: before, description: after, dir, .. } = site;
 
-        let has_new_broker = after.brokers.iter().any(|broker| site.predecessor(broker).is_none());
+        let has_new_broker = after.brokers.iter().any(|broker| site.previous_address(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
             self.add(
                 "On each broker, add the lines of broker/additions.conf to its configuration, copy the \
@@ -222,7 +220,7 @@ impl Steps<'_> {
         // JetStream has to start afresh when a single broker becomes a cluster, or when a broker leaves.
         let is_reset = site.resets_storage();
         if is_reset {
-            let old: Vec<_> = before.brokers.iter().map(written).collect();
+            let old: Vec<_> = before.brokers.iter().map(host_and_port).collect();
             self.add(format!(
                 "Stop {}, but leave Quartermaster running. JetStream will start with empty storage, and \
                  Quartermaster will write its records again. Back up your own streams first; the old data stays \
@@ -233,13 +231,13 @@ impl Steps<'_> {
 
         let resets = site.history.storage_resets;
         for broker in after.own_brokers() {
-            if self.changed_in(&after.folder_of(broker)).is_empty() {
+            if self.changed_in(&after.broker_subdirectory(broker)).is_empty() {
                 continue;
             }
 
-            let name = written(broker);
-            // The predecessor is the same broker before the change. After a reset, all start like new ones.
-            let old = if is_reset { None } else { site.predecessor(broker) };
+            let name = host_and_port(broker);
+            // After a reset, all brokers start like new ones.
+            let old = if is_reset { None } else { site.previous_address(broker) };
             let store = after.broker_store(dir, broker, resets);
 
             let sentence = match old.map(|old| before.broker_store(dir, old, resets)) {
@@ -258,23 +256,23 @@ impl Steps<'_> {
         }
     }
 
-    fn instances(&mut self) {
+    fn add_instance_steps(&mut self) {
         if self.site.description.kubernetes {
-            self.pods();
+            self.add_pod_steps();
         } else {
-            self.state_move();
-            self.machines();
+            self.add_state_move();
+            self.add_machine_steps();
         }
     }
 
     /// The move to Kubernetes, or new files for the pods there.
-    fn pods(&mut self) {
+    fn add_pod_steps(&mut self) {
         let Site { applied: before, dir, .. } = self.site;
 
         if !before.kubernetes {
-            let home = before.provisioner_home(dir);
-            if !Path::new(&home).starts_with(dir) {
-                self.add(format!("If you have edited files in {home}, make the same edits in provisioner/."));
+            let install_dir = before.provisioner_install_dir(dir);
+            if !Path::new(&install_dir).starts_with(dir) {
+                self.add(format!("If you have edited files in {install_dir}, make the same edits in provisioner/."));
             }
             self.add_commands(
                 "Create the secret, and install the Helm chart as described in docs/kubernetes.md:",
@@ -293,7 +291,7 @@ impl Steps<'_> {
     }
 
     /// The move of an instance's state, if its machine or its directory changes.
-    fn state_move(&mut self) {
+    fn add_state_move(&mut self) {
         let Site { applied: before, description: after, dir, .. } = self.site;
         let old_state = before.state_dir(dir);
         let state = after.state_dir(dir);
@@ -312,13 +310,13 @@ impl Steps<'_> {
     }
 
     /// The instances that get new files, those that start, and those that stop.
-    fn machines(&mut self) {
+    fn add_machine_steps(&mut self) {
         let site = self.site;
         let Site { applied: before, description: after, dir, .. } = site;
 
         let changed = self.changed_in("provisioner");
         let has_changed = !changed.is_empty();
-        let needs_restart = changed.iter().any(|file| !READ_AGAIN.contains(file));
+        let needs_restart = changed.iter().any(|file| !RELOADED_FILES.contains(file));
 
         // An instance that ran alone has to share its records before another one starts.
         let (old, new): (Vec<_>, Vec<_>) =
@@ -343,15 +341,15 @@ impl Steps<'_> {
             self.add(format!(
                 "Stop and disable Quartermaster on {name}. Delete {} on that machine, because it contains the \
                  signing key.",
-                before.provisioner_home(dir)
+                before.provisioner_install_dir(dir)
             ));
         }
     }
 
-    fn servers_and_operators(&mut self) {
+    fn add_server_and_operator_steps(&mut self) {
         let Site { applied: before, description: after, .. } = self.site;
 
-        // Rules that refer to `fleet.admins` give another result without an edit.
+        // Rules that refer to `fleet.admins` produce another configuration even though their file is unchanged.
         let has_other_admins = before.admins != after.admins;
         if self.changed.contains(&RULES) || has_other_admins || before.brokers != after.brokers {
             let commands = [
@@ -401,7 +399,7 @@ impl Steps<'_> {
 }
 
 /// Lets each command run only if those before it have succeeded.
-pub(crate) fn chained(commands: Vec<String>) -> Vec<String> {
+pub(crate) fn chain_with_and(commands: Vec<String>) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for command in commands {
         // The shell learns no result of a command in the background, so those at the start need no chain.
@@ -419,18 +417,18 @@ pub(crate) fn chained(commands: Vec<String>) -> Vec<String> {
 
 /// The commands that deliver the files of a broker, and start or restart it.
 pub(crate) fn broker_commands(site: &Site, broker: &ServerAddress) -> Vec<String> {
-    let folder = site.description.folder_of(broker);
-    let home = site.description.broker_home(&site.dir, broker);
-    let configuration = quoted(&format!("{home}/broker.conf"));
-    if Path::new(&home) == site.dir.join(&folder) {
+    let folder = site.description.broker_subdirectory(broker);
+    let install_dir = site.description.broker_install_dir(&site.dir, broker);
+    let configuration = quoted(&format!("{install_dir}/broker.conf"));
+    if Path::new(&install_dir) == site.dir.join(&folder) {
         return vec![format!("choria broker run --config {configuration} &")];
     }
 
     let host = broker.host();
     let ssh = |command: &str| format!("ssh {host} {}", quoted(command));
     let mut commands = vec![
-        ssh(&format!("mkdir -p {}", quoted(&home))),
-        format!("scp -p {}/*.* {}", quoted(&folder), remote(host, &format!("{home}/"))),
+        ssh(&format!("mkdir -p {}", quoted(&install_dir))),
+        format!("scp -p {}/*.* {}", quoted(&folder), scp_target(host, &format!("{install_dir}/"))),
     ];
     if configuration != PACKAGED_BROKER_FILE {
         commands.push(ssh(&format!("ln -sf {configuration} {PACKAGED_BROKER_FILE}")));
@@ -441,7 +439,7 @@ pub(crate) fn broker_commands(site: &Site, broker: &ServerAddress) -> Vec<String
 
 /// The commands that install the provisioner's files on a machine, and with `restarts` also (re)start it.
 fn instance_commands(site: &Site, machine: &str, restarts: bool) -> Vec<String> {
-    let home = site.description.provisioner_home(&site.dir);
+    let install_dir = site.description.provisioner_install_dir(&site.dir);
     let is_local = machine == this_machine();
 
     let mut commands = Vec::new();
@@ -449,7 +447,7 @@ fn instance_commands(site: &Site, machine: &str, restarts: bool) -> Vec<String> 
         // The state stays here: each instance has its own.
         let install = "d=$(mktemp -d) && tar -xC $d && quartermaster site install $d && rm -r $d";
         commands.push(format!("tar -cC provisioner --exclude=./state . | ssh {machine} '{install}'"));
-    } else if Path::new(&home) != site.dir.join("provisioner") {
+    } else if Path::new(&install_dir) != site.dir.join("provisioner") {
         commands.push("quartermaster site install".to_owned());
     }
 
@@ -457,7 +455,7 @@ fn instance_commands(site: &Site, machine: &str, restarts: bool) -> Vec<String> 
         let start = if site.description.service {
             "systemctl enable quartermaster && systemctl restart quartermaster".to_owned()
         } else {
-            format!("quartermaster run --config {} &", quoted(&format!("{home}/provisioner.yaml")))
+            format!("quartermaster run --config {} &", quoted(&format!("{install_dir}/provisioner.yaml")))
         };
         commands.push(if is_local { start } else { format!("ssh {machine} {}", quoted(&start)) });
     }
@@ -489,8 +487,7 @@ pub(crate) fn peer_warning(site: &Site) -> Option<String> {
     ))
 }
 
-/// A target of scp.
-fn remote(host: &str, path: &str) -> String {
+fn scp_target(host: &str, path: &str) -> String {
     let is_ipv6 = host.contains(':');
     let target = if is_ipv6 { format!("[{host}]:{path}") } else { format!("{host}:{path}") };
     quoted(&target)

@@ -28,8 +28,8 @@ const CONFIGURATIONS: [&str; 3] = ["provisioner.yaml", "choria.cfg", "rules.yaml
 /// A file that is about to be installed: its path and its content.
 pub(super) type NewFile<'a> = (&'a Path, &'a [u8]);
 
-/// Fails if an instance could not start with `target` after these writes. The files are made for the directory `home`.
-pub(super) fn require_valid(target: &Path, home: &Path, writes: &[NewFile<'_>]) -> Result<(), SiteError> {
+/// Fails if an instance could not start with `target` after these writes. The files are made for the directory `install_dir`.
+pub(super) fn require_valid(target: &Path, install_dir: &Path, writes: &[NewFile<'_>]) -> Result<(), SiteError> {
     // Beside the destination, relative paths such as `../inventory` lead to the same files.
     let beside = target.parent().and_then(|parent| tempfile::TempDir::with_prefix_in(PREFIX, parent).ok());
     let staged =
@@ -39,7 +39,7 @@ pub(super) fn require_valid(target: &Path, home: &Path, writes: &[NewFile<'_>]) 
     // The copies contain secrets.
     fs::set_permissions(staged, fs::Permissions::from_mode(0o700))
         .and_then(|()| assemble(target, staged, writes))
-        .and_then(|()| redirect_paths(staged, home))
+        .and_then(|()| redirect_paths(staged, install_dir))
         .map_err(unwritable(staged))?;
 
     let errors = errors_in(staged);
@@ -87,9 +87,9 @@ fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(bytes)
 }
 
-/// Makes absolute paths below `home` lead to the staged files.
-fn redirect_paths(staged: &Path, home: &Path) -> io::Result<()> {
-    let (old, new) = (format!("{}/", home.display()), format!("{}/", staged.display()));
+/// Makes absolute paths below `install_dir` lead to the staged files.
+fn redirect_paths(staged: &Path, install_dir: &Path) -> io::Result<()> {
+    let (old, new) = (format!("{}/", install_dir.display()), format!("{}/", staged.display()));
     let old = Regex::new(&regex::escape(&old)).map_err(io::Error::other)?;
 
     for file in CONFIGURATIONS.map(|name| staged.join(name)) {

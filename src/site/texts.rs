@@ -2,8 +2,6 @@
 //!
 //! They are generated anew for every change, without regard to the operator's edits, which `update` merges in
 //! afterwards. The credentials that they refer to are made in `credentials`.
-//!
-//! image.public verifies the provisioning.jwt with which new servers first connect.
 
 use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::quote::quoted;
@@ -11,10 +9,10 @@ use quartermaster_proto::choria::network::BrokerFile;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
-use super::comments::{CURRENT, Comments, RELEASED};
+use super::comments::{CURRENT, Comments, BEFORE_0_6};
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
-use super::merge::yaml::{self, flow};
+use super::merge::yaml::{self, flow_style};
 use super::operators::RULES;
 use super::{Site, SiteError, callers, rotation};
 use crate::config::INITIALISED_FILE;
@@ -24,20 +22,19 @@ pub(super) const PKI: &str = "choria-pki";
 /// Where the probes of the Helm chart expect the web page.
 const POD_ADDRESS: &str = "0.0.0.0:8322";
 
-/// The modes of new files.
-const SECRET: u32 = 0o600;
-const PUBLIC: u32 = 0o644;
-const PROGRAM: u32 = 0o755;
+const SECRET_MODE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
+const PROGRAM_MODE: u32 = 0o755;
 
 /// Name, text and mode of the scripts and units for the image of servers.
 const IMAGE: &[(&str, &str, u32)] = &[
-    ("install.sh", include_str!("init/image/install.sh"), PROGRAM),
-    ("quartermaster-evidence", include_str!("init/image/quartermaster-evidence"), PROGRAM),
-    ("quartermaster-evidence.path", include_str!("init/image/quartermaster-evidence.path"), PUBLIC),
-    ("quartermaster-evidence.service", include_str!("init/image/quartermaster-evidence.service"), PUBLIC),
-    ("quartermaster-rescue", include_str!("init/image/quartermaster-rescue"), PROGRAM),
-    ("quartermaster-rescue.service", include_str!("init/image/quartermaster-rescue.service"), PUBLIC),
-    ("quartermaster-rescue.timer", include_str!("init/image/quartermaster-rescue.timer"), PUBLIC),
+    ("install.sh", include_str!("init/image/install.sh"), PROGRAM_MODE),
+    ("quartermaster-evidence", include_str!("init/image/quartermaster-evidence"), PROGRAM_MODE),
+    ("quartermaster-evidence.path", include_str!("init/image/quartermaster-evidence.path"), PUBLIC_MODE),
+    ("quartermaster-evidence.service", include_str!("init/image/quartermaster-evidence.service"), PUBLIC_MODE),
+    ("quartermaster-rescue", include_str!("init/image/quartermaster-rescue"), PROGRAM_MODE),
+    ("quartermaster-rescue.service", include_str!("init/image/quartermaster-rescue.service"), PUBLIC_MODE),
+    ("quartermaster-rescue.timer", include_str!("init/image/quartermaster-rescue.timer"), PUBLIC_MODE),
 ];
 
 const CONTROL: &str = "choria_cfg: client.conf\ncontrol: {operator_key: control.key}\n";
@@ -55,58 +52,57 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     let mut add = |folder: &str, name: &str, text: String, mode| {
         files.push(GeneratedFile { name: format!("{folder}/{name}"), text: text.into(), mode });
     };
-    // The directories that get a ca.pem.
-    let mut with_roots = vec!["provisioner".to_owned()];
+    let mut folders_with_ca_pem = vec!["provisioner".to_owned()];
 
-    add("provisioner", "provisioner.yaml", provisioner(site)?, SECRET);
-    add("provisioner", "choria.cfg", provisioner_cfg(site), PUBLIC);
-    add("provisioner", "rules.yaml", rules(site), SECRET);
+    add("provisioner", "provisioner.yaml", provisioner_yaml(site)?, SECRET_MODE);
+    add("provisioner", "choria.cfg", provisioner_cfg(site), PUBLIC_MODE);
+    add("provisioner", "rules.yaml", rules_yaml(site), SECRET_MODE);
     if description.certificates {
-        add("provisioner", "image.public", shared.image_key.clone(), PUBLIC);
+        add("provisioner", "image.public", shared.image_key.clone(), PUBLIC_MODE);
     }
     // The files for operators' commands are useless until the fleet connection may receive such commands.
     if history.serves_operators {
-        add("provisioner", "operators.json", operator_list(site), SECRET);
+        add("provisioner", "operators.json", operators_json(site), SECRET_MODE);
     }
 
     for operator in description.operators() {
-        add(&operator.folder, "client.conf", client_conf(site, &operator), PUBLIC);
-        add(&operator.folder, "choria.conf", client_project(site, &operator), PUBLIC);
-        add(&operator.folder, "choria", client_script(site, &operator), PROGRAM);
+        add(&operator.folder, "client.conf", client_conf(site, &operator), PUBLIC_MODE);
+        add(&operator.folder, "choria.conf", client_project(site, &operator), PUBLIC_MODE);
+        add(&operator.folder, "choria", client_script(site, &operator), PROGRAM_MODE);
         if history.serves_operators
             && let Some(key) = history.control_keys.get(&operator.name)
         {
-            add(&operator.folder, "control.yaml", format!("{}\n{CONTROL}", comments(site).control), PUBLIC);
-            add(&operator.folder, "control.key", key.0.to_string(), SECRET);
+            add(&operator.folder, "control.yaml", format!("{}\n{CONTROL}", comments(site).control), PUBLIC_MODE);
+            add(&operator.folder, "control.key", key.0.to_string(), SECRET_MODE);
         }
-        with_roots.push(operator.folder);
+        folders_with_ca_pem.push(operator.folder);
     }
 
     for address in description.own_brokers() {
-        let folder = description.folder_of(address);
-        add(&folder, "broker.conf", broker(site, address), SECRET);
+        let folder = description.broker_subdirectory(address);
+        add(&folder, "broker.conf", broker_conf(site, address), SECRET_MODE);
         if description.certificates {
-            add(&folder, "image.public", shared.image_key.clone(), PUBLIC);
-            with_roots.push(folder);
+            add(&folder, "image.public", shared.image_key.clone(), PUBLIC_MODE);
+            folders_with_ca_pem.push(folder);
         }
     }
     // The brokers of a network that existed before `init` only get additional settings. If its
     // provisioning.jwt existed too (`has_foreign_image`), they know its key already.
     if description.joined {
         let needs_key = description.certificates && !shared.has_foreign_image;
-        add("broker", "additions.conf", broker_additions(site, needs_key), SECRET);
+        add("broker", "additions.conf", broker_additions(site, needs_key), SECRET_MODE);
         if needs_key {
-            add("broker", "image.public", shared.image_key.clone(), PUBLIC);
+            add("broker", "image.public", shared.image_key.clone(), PUBLIC_MODE);
         }
     }
 
     if let Some(roots) = &shared.trusted {
-        for folder in with_roots {
-            add(&folder, "ca.pem", roots.clone(), PUBLIC);
+        for folder in folders_with_ca_pem {
+            add(&folder, "ca.pem", roots.clone(), PUBLIC_MODE);
         }
     }
     if description.vault.is_some() {
-        add("vault", "setup.sh", vault_setup(site), PROGRAM);
+        add("vault", "setup.sh", vault_setup(site), PROGRAM_MODE);
     }
     for (name, text, mode) in IMAGE {
         add("image", name, (*text).to_owned(), *mode);
@@ -116,19 +112,18 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
 
 /// Whether the directory was created with 0.6.0 or later. Only then does its generated policy refer to
 /// `fleet.admins`, which comes from operators.json.
-fn uses_references(site: &Site) -> bool {
+fn policy_refers_to_fleet_admins(site: &Site) -> bool {
     let earlier = site.history.generated.get(RULES);
     earlier.map_or(site.history.serves_operators, |earlier| earlier.0.contains(callers::ALL_ADMINS))
 }
 
 fn comments(site: &Site) -> &'static Comments {
-    if uses_references(site) { &CURRENT } else { &RELEASED }
+    if policy_refers_to_fleet_admins(site) { &CURRENT } else { &BEFORE_0_6 }
 }
 
-/// provisioner.yaml, the configuration of the instances.
-fn provisioner(site: &Site) -> Result<String, SiteError> {
+fn provisioner_yaml(site: &Site) -> Result<String, SiteError> {
     let Site { description, shared, .. } = site;
-    let folder = description.provisioner_home(&site.dir);
+    let folder = description.provisioner_install_dir(&site.dir);
     let path = |name: &str| json!(format!("{folder}/{name}"));
 
     let mut text = vec![
@@ -166,8 +161,8 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
-    let rollback = if began_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
-    let deadline = if began_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
+    let rollback = if was_generated_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
+    let deadline = if was_generated_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
     text.push(format!("renewal: {{enabled: true{rollback}{deadline}}}\nduplicates: wait\n"));
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
@@ -193,20 +188,21 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
     Ok(join(text))
 }
 
-/// Only `init` turns `put_back` and its deadline on. They change who can get credentials and how long steps may
-/// take, so an older site decides for itself. `key` is a JSON pointer.
-fn began_with(site: &Site, key: &str) -> bool {
+/// Whether provisioner.yaml is new, or was last generated with this key, a JSON pointer. Only `init` turns renewal
+/// rollback and its deadline on: they change who can get credentials and how long steps may take, so the operator of an
+/// older site has to decide.
+fn was_generated_with(site: &Site, key: &str) -> bool {
     let Some(earlier) = site.history.generated.get(INITIALISED_FILE) else { return true };
     yaml::values(&earlier.0).is_ok_and(|values| values.pointer(key).is_some())
 }
 
 /// Only `init` adds a read token, because an older site may have one of its own.
 pub(super) fn has_read_token(site: &Site) -> bool {
-    began_with(site, "/web/read_token_file")
+    was_generated_with(site, "/web/read_token_file")
 }
 
 /// operators.json, from which instances know the role and the control key of each operator.
-fn operator_list(site: &Site) -> String {
+fn operators_json(site: &Site) -> String {
     let mut list = Map::new();
     for SiteOperator { name, role, .. } in site.description.operators() {
         if let Some(key) = site.history.control_keys.get(&name) {
@@ -216,14 +212,13 @@ fn operator_list(site: &Site) -> String {
     format!("{:#}\n", Value::from(list))
 }
 
-/// The name of Choria's security provider for this kind of network.
-const fn provider(site: &Site) -> &'static str {
+const fn security_provider(site: &Site) -> &'static str {
     if site.description.uses_tokens() { "choria" } else { "file" }
 }
 
 /// The settings that name the files `STEM.*` in `folder`.
 fn credential_settings(site: &Site, folder: &str, stem: &str) -> Vec<String> {
-    let provider = provider(site);
+    let provider = security_provider(site);
     let endings = if site.description.uses_tokens() {
         [("token_file", "jwt"), ("seed_file", "seed")]
     } else {
@@ -249,7 +244,7 @@ fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) ->
     text.extend([
         format!("plugin.choria.middleware_hosts = {}", site.description.urls()),
         "plugin.choria.use_srv = false".to_owned(),
-        format!("plugin.security.provider = {}", provider(site)),
+        format!("plugin.security.provider = {}", security_provider(site)),
     ]);
     text.extend(credential_settings(site, folder, stem));
     text
@@ -259,7 +254,7 @@ fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) ->
 fn provisioner_cfg(site: &Site) -> String {
     // The instances of a cluster share this file, and are named after their machines.
     let name = if site.description.cluster { None } else { Some("quartermaster") };
-    join(client_settings(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
+    join(client_settings(site, name, &site.description.provisioner_install_dir(&site.dir), "provisioner"))
 }
 
 /// client.conf, the client configuration of an operator.
@@ -334,13 +329,13 @@ choria "$@" "$option" "$config/client.conf"
 }
 
 /// rules.yaml, which admits the site's names and lets its operators send requests to the servers.
-fn rules(site: &Site) -> String {
+fn rules_yaml(site: &Site) -> String {
     let comments = comments(site);
     let mut settings = Vec::new();
     if let Some(facts) = &site.shared.facts {
         settings.extend([
             comments.facts.to_owned(),
-            format!("plugin.yaml: {}", flow(&json!(facts))),
+            format!("plugin.yaml: {}", flow_style(&json!(facts))),
             comments.status_file.to_owned(),
             "plugin.choria.status_file_path: /var/log/choria-status.json".to_owned(),
         ]);
@@ -372,7 +367,7 @@ rules:
 /// An existing site directory keeps the form of its policy. Any other text would start a new revision, and the
 /// permission to read facts would make every running server outdated.
 fn default_policy(site: &Site) -> String {
-    if uses_references(site) {
+    if policy_refers_to_fleet_admins(site) {
         return callers::policy_with_references(&site.description);
     }
 
@@ -382,8 +377,7 @@ fn default_policy(site: &Site) -> String {
     if earlier.is_none_or(|earlier| earlier.0.contains(&facts)) { policy } else { policy.replace(&facts, "") }
 }
 
-/// broker.conf of the broker at this address.
-fn broker(site: &Site, address: &ServerAddress) -> String {
+fn broker_conf(site: &Site, address: &ServerAddress) -> String {
     let Site { description, shared, dir, .. } = site;
     let is_local =
         description.hosts_of(address).iter().all(|host| host == "localhost" || host == "127.0.0.1");
@@ -391,11 +385,11 @@ fn broker(site: &Site, address: &ServerAddress) -> String {
         description.brokers.iter().map(|peer| (peer.host().to_owned(), peer.port())).collect();
 
     let file = BrokerFile {
-        name: &site.member_name(address),
+        name: &site.name_in_cluster(address),
         port: address.port(),
         listen: is_local.then_some("127.0.0.1"),
         peers: if peers.len() > 1 { &peers } else { &[] },
-        folder: &description.broker_home(dir, address),
+        folder: &description.broker_install_dir(dir, address),
         issuer: shared.issuer,
         provisioning_password: &shared.password,
         system_password: &shared.system_password,
@@ -408,7 +402,7 @@ fn broker_additions(site: &Site, needs_key: bool) -> String {
     let mut text =
         vec![format!("plugin.choria.network.provisioning.client_password = {}", *site.shared.password)];
     if needs_key && let Some(broker) = site.description.brokers.first() {
-        let folder = site.description.broker_home(&site.dir, broker);
+        let folder = site.description.broker_install_dir(&site.dir, broker);
         text.push(format!("plugin.choria.network.provisioning.signer_cert = {folder}/image.public"));
     }
     join(text)

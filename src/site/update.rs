@@ -47,7 +47,7 @@ impl Site {
         if self.description.service {
             self.record_origin();
         }
-        self.save()?;
+        self.stage_description_and_state()?;
         Ok(merged)
     }
 
@@ -94,7 +94,7 @@ impl Site {
             );
         }
 
-        // The state of an installed instance is outside of this directory, so it has to be assumed.
+        // An installed instance keeps its state outside this directory, so assume that it has some.
         let may_have_state = before.service || before.provisioner_folder.is_some() || self.has_local_state();
         let moves_to_kubernetes = after.kubernetes && !before.kubernetes;
         if moves_to_kubernetes && !before.cluster && may_have_state {
@@ -115,12 +115,12 @@ impl Site {
         Ok(values.is_none_or(|values| values.get("rules").is_some_and(|file| file == "rules.yaml")))
     }
 
-    /// Refuses to change a configuration of the provisioner that is elsewhere. A new one would lack its
-    /// edits. The user can still ask for a new one with `--missing` (`is_wanted`).
+    /// Refuses to change a configuration of the provisioner that is missing from the site directory, because a new one
+    /// would lack its edits. The user can still ask for a new one with `--missing`.
     pub(super) fn require_editable(&self, name: &str) -> Result<(), SiteError> {
         let is_needed = [INITIALISED_FILE, "provisioner/choria.cfg"].contains(&name)
             || (name == RULES && self.uses_rules()?);
-        if is_needed && !self.files.has(name) && !self.is_wanted(name) {
+        if is_needed && !self.files.has(name) && !self.should_recreate(name) {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because {name} has to be updated but is missing. Copy it back into the \
                  site directory"
@@ -144,7 +144,7 @@ impl Site {
 
             match self.files.get(&file.name)? {
                 // The file has probably been moved to where it is used, and is still right there.
-                None if is_unchanged && !self.is_wanted(&file.name) => {}
+                None if is_unchanged && !self.should_recreate(&file.name) => {}
                 None => {
                     self.require_editable(&file.name)?;
                     self.files.put(&file.name, file.text.clone(), file.mode);
@@ -165,7 +165,7 @@ impl Site {
             self.files.remove(name);
         }
 
-        conflicts.refuse()?;
+        conflicts.require_none()?;
         Ok(merged)
     }
 
@@ -178,12 +178,11 @@ impl Site {
             generated.filter_map(|(name, text)| Some((name.strip_prefix("provisioner/")?, text))).collect();
 
         if !origin.is_empty() && !self.files.has(&name) {
-            self.files.secret(name, state::encode(&origin));
+            self.files.put_secret(name, state::encode(&origin));
         }
     }
 
-    /// Stages site.yaml and the site's stored state.
-    fn save(&mut self) -> Result<(), SiteError> {
+    fn stage_description_and_state(&mut self) -> Result<(), SiteError> {
         let applied = self.description.text();
 
         // Only the changed keys are written, so that comments stay.
@@ -191,15 +190,15 @@ impl Site {
             Some(found) => {
                 let base = Description::parse(&found).map_or_default(|found| found.text());
                 let text = merge::merge(DESCRIPTION, &base, &found, &applied, Side::New).text;
-                let is_right = Description::parse(&text).is_ok_and(|merged| merged == self.description);
-                if is_right { text } else { applied.clone() }
+                let matches_description = Description::parse(&text).is_ok_and(|merged| merged == self.description);
+                if matches_description { text } else { applied.clone() }
             }
             None => applied.clone(),
         };
-        self.files.public(DESCRIPTION, text);
+        self.files.put_public(DESCRIPTION, text);
 
         let stored = StoredSite { applied, shared: self.shared.clone(), history: self.history.clone() };
-        self.files.secret(STATE, state::encode(&stored));
+        self.files.put_secret(STATE, state::encode(&stored));
         Ok(())
     }
 }

@@ -43,7 +43,7 @@ impl Site {
     pub(super) fn add_certificate(&mut self, stem: &str, chain: String) -> Result<(), SiteError> {
         let file = format!("{stem}.pem");
         require_accepted(&file, &chain, self.shared.trusted.as_deref().unwrap_or_default())?;
-        self.files.public(file, chain);
+        self.files.put_public(file, chain);
         Ok(())
     }
 
@@ -55,10 +55,10 @@ impl Site {
             return Ok(());
         };
 
-        // These are patterns for the names of the site's servers. A CA may allow only a part of a pattern.
+        // A CA may allow only a part of a pattern.
         let names = &self.description.names;
-        let allows_none = names.iter().all(|pattern| scope.coverage(pattern) == NameCoverage::None);
-        if !names.is_empty() && allows_none {
+        let allows_no_name = names.iter().all(|pattern| scope.coverage(pattern) == NameCoverage::None);
+        if !names.is_empty() && allows_no_name {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because the name constraints of the CA allow none of the names {}: use other \
                  names, or another CA",

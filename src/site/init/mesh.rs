@@ -24,13 +24,13 @@ pub(super) fn check_ports(site: &mut Site, brokers: &str) -> Result<(), SiteErro
     // The mesh's program reports addresses that can't be read.
     let addresses = brokers.split(',').filter_map(|address| ServerAddress::parse(address.trim()).ok());
 
-    for own in addresses {
-        let port = own.port();
-        let others: Vec<_> = site.description.brokers.iter().filter(|other| other.port() == port).collect();
-        if others.iter().any(|other| other.host() == own.host()) {
+    for mesh_broker in addresses {
+        let port = mesh_broker.port();
+        let on_same_port: Vec<_> = site.description.brokers.iter().filter(|other| other.port() == port).collect();
+        if on_same_port.iter().any(|other| other.host() == mesh_broker.host()) {
             let why = format!(
                 "--mesh: the Choria broker already uses port {port} on {}; choose another port",
-                own.host()
+                mesh_broker.host()
             );
             return Err(SiteError::Usage(why));
         }
@@ -39,7 +39,7 @@ pub(super) fn check_ports(site: &mut Site, brokers: &str) -> Result<(), SiteErro
             "Warning: the Choria broker and the mesh broker both use port {port}, so they can't run on the same \
              machine."
         );
-        if !others.is_empty() && !site.notes.contains(&note) {
+        if !on_same_port.is_empty() && !site.notes.contains(&note) {
             site.notes.push(note);
         }
     }
@@ -79,8 +79,8 @@ fn temporary_file(text: &str) -> std::io::Result<NamedTempFile> {
 
 /// Looks for `quartermaster-mesh` beside this program, and then in the `PATH`.
 fn find_mesh_program() -> Option<PathBuf> {
-    if let Ok(own) = std::env::current_exe() {
-        let beside = own.with_file_name(PROGRAM);
+    if let Ok(own_path) = std::env::current_exe() {
+        let beside = own_path.with_file_name(PROGRAM);
         if beside.is_file() {
             return Some(beside);
         }

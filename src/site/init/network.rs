@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::InitArgs;
 use crate::site::files::{read, read_lossy, unusable};
-use crate::site::keys::{self, ROOT_NAME, ROOT_VALIDITY, certificate_terms, password};
+use crate::site::keys::{self, ROOT_NAME, ROOT_VALIDITY, certificate_terms, random_password};
 use crate::site::{Site, SiteError};
 
 /// Fills `site.shared`, the values on which all files of the site have to agree.
@@ -38,22 +38,22 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
 
     if site.description.uses_tokens() {
         if args.issuer.is_none() {
-            keys::seed("offline/issuer", &mut site.files)?;
+            keys::create_seed("offline/issuer", &mut site.files)?;
         }
         site.shared.issuer = site.issuer()?.ed25519_public();
     }
-    site.shared.trusted = roots(args, site)?;
+    site.shared.trusted = load_or_create_roots(args, site)?;
 
-    site.shared.facts = own_facts(FACTS_FILES);
+    site.shared.facts = facts_files_in_service(FACTS_FILES);
     match &args.jwt {
-        Some(file) => use_image(args, file, site)?,
-        None => prepare_image(site)?,
+        Some(file) => adopt_image_token(args, file, site)?,
+        None => create_image_secrets(site)?,
     }
 
-    site.shared.system_password = password()?;
+    site.shared.system_password = random_password()?;
     site.shared.password = match &args.password_file {
         Some(file) => read_password(file)?,
-        None => password()?,
+        None => random_password()?,
     };
 
     // This is the intermediate CA for the certificates of servers. `Site::create` only makes one that stays in the
@@ -73,7 +73,7 @@ fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
 }
 
 /// The trusted roots in PEM. A new network gets a new CA.
-fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
+fn load_or_create_roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
     // The file may have further roots, and also a private key.
     if let Some(file) = args.broker_ca.as_ref().or(args.ca.as_ref()) {
         return only_certificates(&read_lossy(file)?)
@@ -83,8 +83,8 @@ fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> 
 
     let key = KeyPair::generate()?;
     let certificate = Authority::root(ROOT_NAME, &key, certificate_terms(ROOT_VALIDITY)?)?;
-    site.files.public("offline/ca.pem", certificate.clone());
-    site.files.secret("offline/ca.key", key.serialize_pem());
+    site.files.put_public("offline/ca.pem", certificate.clone());
+    site.files.put_secret("offline/ca.key", key.serialize_pem());
     Ok(only_certificates(&certificate))
 }
 
@@ -96,13 +96,13 @@ fn only_certificates(pem: &str) -> Option<String> {
 
 /// Chooses the key that signs a new provisioning.jwt, and the secret token in it. A network with certificates
 /// has no issuer, so it gets a key for this alone.
-fn prepare_image(site: &mut Site) -> Result<(), SiteError> {
+fn create_image_secrets(site: &mut Site) -> Result<(), SiteError> {
     let key = match site.shared.issuer {
         Some(issuer) => issuer,
-        None => keys::seed("offline/image", &mut site.files)?.ed25519_public().unwrap_or_default(),
+        None => keys::create_seed("offline/image", &mut site.files)?.ed25519_public().unwrap_or_default(),
     };
     site.shared.image_key = hex::encode(key);
-    site.shared.token = password()?;
+    site.shared.token = random_password()?;
     Ok(())
 }
 
@@ -118,8 +118,8 @@ fn read_image_key(file: &Path) -> Result<String, SiteError> {
     }
 }
 
-/// Takes over what the provisioning.jwt of existing images says.
-fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
+/// Takes the token, the key and the facts files from the provisioning.jwt of existing machine images.
+fn adopt_image_token(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
     site.shared.image_key = match &args.jwt_cert {
         Some(file) => read_image_key(file)?,
         None => site.shared.issuer.map_or_default(hex::encode),
@@ -143,7 +143,7 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
         ));
     }
 
-    if let Some(facts) = own_facts(&claims.chf) {
+    if let Some(facts) = facts_files_in_service(&claims.chf) {
         site.shared.facts = Some(facts);
     }
     site.shared.token = Zeroizing::new(claims.cht);
@@ -151,9 +151,8 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     Ok(())
 }
 
-/// The facts files for a server in service: those of provisioning mode without the invitation, because any client
-/// that may ask for facts could read it.
-fn own_facts(files: &str) -> Option<String> {
+/// Leaves out the invitation, because any client that may ask for facts could read it.
+fn facts_files_in_service(files: &str) -> Option<String> {
     let names: Vec<_> =
         files.split(':').filter(|name| !name.is_empty() && !name.ends_with("/invitation.json")).collect();
     if names.is_empty() { None } else { Some(names.join(":")) }

@@ -1,14 +1,11 @@
 //! What `init` tells the user: which file goes where, and what to do next.
-//!
-//! If the site has joined an existing network, its brokers only need additional settings. New servers need
-//! provisioning.jwt, and with `--admission` also an invitation.
 
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::quote::quoted;
 
 use super::InitArgs;
 use crate::site::Site;
-use crate::site::report::{CREATE_SECRET, broker_commands, chained, peer_warning, srv_records};
+use crate::site::report::{CREATE_SECRET, broker_commands, chain_with_and, peer_warning, srv_records};
 
 const PUPPET_WARNING: &str = "\
 Warning: a running server that gets provisioning.jwt enters provisioning mode at its next restart, unless its
@@ -24,23 +21,22 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     let mut text =
         vec![format!("Created the files for a Choria network with {kind} in {}:\n", site.dir.display())];
 
-    text.extend(folders(args, site));
+    text.extend(directory_lines(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
     text.push("\nNext:".to_owned());
-    text.extend(chained(commands(args, site)).iter().map(|command| fold_for_stdout(&format!("  {command}"))));
+    text.extend(chain_with_and(next_commands(args, site)).iter().map(|command| fold_for_stdout(&format!("  {command}"))));
     text.join("\n") + "\n"
 }
 
 /// A line for each directory that was written, which says what it is for.
-fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
+fn directory_lines(args: &InitArgs, site: &Site) -> Vec<String> {
     let Site { description, files, dir, .. } = site;
 
-    // The path at which the files will be on the broker's machine.
-    let home = description.brokers.first().map_or_default(|broker| description.broker_home(dir, broker));
+    let install_dir = description.brokers.first().map_or_default(|broker| description.broker_install_dir(dir, broker));
     let broker = match description.brokers.len() {
         _ if description.joined && files.has("broker/image.public") => {
             format!(
-                "on each broker, copy image.public to {home} and add the lines of additions.conf to its \
+                "on each broker, copy image.public to {install_dir} and add the lines of additions.conf to its \
                  configuration"
             )
         }
@@ -48,13 +44,13 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
             "add the lines of additions.conf to each broker's configuration; the brokers also need JetStream"
                 .to_owned()
         }
-        1 => format!("the broker's configuration and credentials, to be used from {home}"),
-        _ => format!("one directory for each broker, to be copied to {home} on its machine"),
+        1 => format!("the broker's configuration and credentials, to be used from {install_dir}"),
+        _ => format!("one directory for each broker, to be copied to {install_dir} on its machine"),
     };
 
     let provisioner = format!(
         "Quartermaster's files, to be used from {}; edit rules.yaml to configure your servers",
-        description.provisioner_home(dir)
+        description.provisioner_install_dir(dir)
     );
 
     let image = if files.has("image/provisioning.jwt") && !args.admission {
@@ -81,7 +77,7 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     ];
 
     let mut written = folders.to_vec();
-    written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
+    written.retain(|(folder, _)| files.staged_names().any(|name| name.starts_with(folder)));
     if args.mesh.is_some() {
         written.push((
             "mesh/",
@@ -89,7 +85,7 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         ));
     }
     let line = |(name, about): (&str, &str)| {
-        // Folded without its name, the description continues in its own column.
+        // The description is wrapped with blanks in place of the name, so that its further lines stay in its column.
         let folded = fold_for_stdout(&format!("{:16}{about}", ""));
         format!("  {name:<14}{}", folded.trim_start())
     };
@@ -115,7 +111,7 @@ fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
 }
 
 /// The shell commands that start the brokers and the provisioner, and let the first server join.
-fn commands(args: &InitArgs, site: &Site) -> Vec<String> {
+fn next_commands(args: &InitArgs, site: &Site) -> Vec<String> {
     let mut commands = Vec::new();
     if std::env::current_dir().is_ok_and(|here| here != site.dir) {
         commands.push(format!("cd {}", quoted(&site.dir.to_string_lossy())));

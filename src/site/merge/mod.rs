@@ -91,8 +91,7 @@ impl<'a> Conflicts<'a> {
         Zeroizing::new(merged.text)
     }
 
-    /// Fails if any conflict was noted.
-    pub(super) fn refuse(self) -> Result<(), SiteError> {
+    pub(super) fn require_none(self) -> Result<(), SiteError> {
         if self.lines.is_empty() {
             return Ok(());
         }
@@ -116,10 +115,10 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
     let mut merged = match name.rsplit('.').next() {
         Some("yaml" | "yml") => yaml::merge(&base, &edited, &new, winner),
         Some("cfg" | "conf") => settings::merge(&base, &edited, &new, winner),
-        Some("pem") => certificates(&base, &edited, &new),
+        Some("pem") => merge_certificates(&base, &edited, &new),
         _ => match diffy::merge(&base, &edited, &new) {
             Ok(text) => Merged::clean(text),
-            Err(_) => whole_file(
+            Err(_) => whole_file_conflict(
                 winner.choose(&edited, &new),
                 "you have edited lines that this change also modifies",
             ),
@@ -133,7 +132,7 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
 }
 
 /// The result for a file that can't be merged: the winner's text, and one conflict.
-fn whole_file(text: &str, why: &str) -> Merged {
+fn whole_file_conflict(text: &str, why: &str) -> Merged {
     Merged {
         text: text.to_owned(),
         conflicts: vec![format!("{why}; --keep or --overwrite applies to the whole file")],
@@ -141,15 +140,14 @@ fn whole_file(text: &str, why: &str) -> Merged {
 }
 
 /// Keeps the roots that the operator has added.
-fn certificates(base: &str, edited: &str, new: &str) -> Merged {
+fn merge_certificates(base: &str, edited: &str, new: &str) -> Merged {
     let generated = [blocks(base, CERTIFICATE), blocks(new, CERTIFICATE)].concat();
     let added = blocks(edited, CERTIFICATE).into_iter().filter(|der| !generated.contains(der));
     let added: String = added.map(|der| armour(&der)).collect();
     Merged::clean(new.to_owned() + &added)
 }
 
-/// Describes the conflict of one key.
-fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
+fn describe_conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
     let show = |value: Option<&str>| {
         let Some(value) = value else { return "not set".to_owned() };
         let may_be_secret = ["token", "pass", "secret", "login"].iter().any(|word| key.contains(word));

@@ -3,7 +3,7 @@
 //! Each key that differs between the previous generated text (`base`) and the `new` one is changed in the
 //! operator's `edited` copy. If the operator has given it a third value, that is a conflict.
 
-use super::{Merged, Side, conflict, join};
+use super::{Merged, Side, describe_conflict, join};
 
 /// The key and the value in a line. `None` for comments and other lines.
 fn setting(line: &str) -> Option<(&str, &str)> {
@@ -32,7 +32,7 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
             continue;
         }
         if edited != base {
-            conflicts.push(conflict(key, edited, new));
+            conflicts.push(describe_conflict(key, edited, new));
             if winner == Side::Edited {
                 continue;
             }

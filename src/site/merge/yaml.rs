@@ -10,7 +10,7 @@ use std::ops::Range;
 use quartermaster_common::config::yaml::{self, YamlError, YamlKey, YamlNode, YamlValue};
 use serde_json::{Map, Value};
 
-use super::{Merged, Side, conflict, join, whole_file};
+use super::{Merged, Side, describe_conflict, join, whole_file_conflict};
 
 /// Parses YAML into JSON values. An empty document is an empty map.
 pub(in crate::site) fn values(text: &str) -> Result<Value, YamlError> {
@@ -31,8 +31,7 @@ fn value_of(node: &YamlNode) -> Value {
     }
 }
 
-/// Writes a value on one line, in YAML's flow style.
-pub(in crate::site) fn flow(value: &Value) -> String {
+pub(in crate::site) fn flow_style(value: &Value) -> String {
     match value {
         Value::String(text) => {
             // Without quotes, a string such as `true` or `1` would be read as another type.
@@ -44,7 +43,7 @@ pub(in crate::site) fn flow(value: &Value) -> String {
                 quartermaster_kit::provider::Value::from(text.as_str()).to_json()
             }
         }
-        Value::Array(items) => format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", ")),
+        Value::Array(items) => format!("[{}]", items.iter().map(flow_style).collect::<Vec<_>>().join(", ")),
         Value::Object(members) => {
             let entries: Vec<_> = members.iter().map(|(key, value)| entry(key, value)).collect();
             format!("{{{}}}", entries.join(", "))
@@ -54,11 +53,11 @@ pub(in crate::site) fn flow(value: &Value) -> String {
 }
 
 fn entry(key: &str, value: &Value) -> String {
-    format!("{}: {}", flow(&key.into()), flow(value))
+    format!("{}: {}", flow_style(&key.into()), flow_style(value))
 }
 
 pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged {
-    let give_up = |why: &str| whole_file(winner.choose(edited, new), why);
+    let give_up = |why: &str| whole_file_conflict(winner.choose(edited, new), why);
     let versions = match [base, edited, new].map(values) {
         [Ok(base), Ok(edited), Ok(new)] => [base, edited, new],
         [_, Err(error), _] | [_, _, Err(error)] | [Err(error), _, _] => {
@@ -67,7 +66,7 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
     };
 
     let mut merge = ValueMerge { winner, conflicts: Vec::new() };
-    let wanted = merge.value("", versions.each_ref().map(Some)).unwrap_or_default();
+    let wanted = merge.merge_value("", versions.each_ref().map(Some)).unwrap_or_default();
 
     // The merges by line are preferred, because they also bring new comments along. Each result is read
     // again, because an anchor can carry a change to other keys.
@@ -113,7 +112,7 @@ struct ValueMerge {
 
 impl ValueMerge {
     /// Merges the base, edited and new value at `path`. `None` stands for a key that is not set.
-    fn value(&mut self, path: &str, versions: [Option<&Value>; 3]) -> Option<Value> {
+    fn merge_value(&mut self, path: &str, versions: [Option<&Value>; 3]) -> Option<Value> {
         let [base, edited, new] = versions;
         if base == new || edited == new {
             return edited.cloned();
@@ -126,7 +125,7 @@ impl ValueMerge {
             let mut merged = Map::new();
             for key in edited.keys().chain(new.keys().filter(|key| !edited.contains_key(*key))) {
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                if let Some(value) = self.value(&path, versions.map(|version| version?.get(key))) {
+                if let Some(value) = self.merge_value(&path, versions.map(|version| version?.get(key))) {
                     merged.insert(key.clone(), value);
                 }
             }
@@ -134,17 +133,17 @@ impl ValueMerge {
         }
 
         if let [Some(Value::Array(base)), Some(Value::Array(edited)), Some(Value::Array(new))] = versions
-            && let Some(merged) = self.rules(path, base, edited, new)
+            && let Some(merged) = self.merge_lists_of_maps(path, base, edited, new)
         {
             return Some(merged);
         }
 
-        self.conflicts.push(conflict(path, edited.map(flow).as_deref(), new.map(flow).as_deref()));
+        self.conflicts.push(describe_conflict(path, edited.map(flow_style).as_deref(), new.map(flow_style).as_deref()));
         self.winner.choose(edited, new).cloned()
     }
 
     /// Merges lists of maps in which items have changed in place. The operator may have added items and keys.
-    fn rules(&mut self, path: &str, base: &[Value], edited: &[Value], new: &[Value]) -> Option<Value> {
+    fn merge_lists_of_maps(&mut self, path: &str, base: &[Value], edited: &[Value], new: &[Value]) -> Option<Value> {
         if base.len() != new.len() {
             return None;
         }
@@ -162,7 +161,7 @@ impl ValueMerge {
                 return None;
             }
 
-            *item = self.value(path, [Some(base), Some(&*item), Some(new)])?;
+            *item = self.merge_value(path, [Some(base), Some(&*item), Some(new)])?;
         }
         Some(merged.into())
     }
@@ -173,10 +172,10 @@ fn rewrite(text: &str, wanted: &Value) -> Option<String> {
     let root = yaml::parse(text).ok()?.root?;
     let mut editor = Editor { lines: text.lines().collect(), edits: Vec::new() };
 
-    let is_edited_in_place = editor.block(&root, wanted);
+    let is_edited_in_place = editor.edit_block(&root, wanted);
     if !is_edited_in_place {
         // The layout is lost, but the comments are kept at the top.
-        let comments = editor.lines.iter().filter_map(|line| comment(line)).map(str::to_owned);
+        let comments = editor.lines.iter().filter_map(|line| trailing_comment(line)).map(str::to_owned);
         let entries = wanted.as_object()?.iter().map(|(key, value)| entry(key, value));
         return Some(join(comments.chain(entries)));
     }
@@ -200,11 +199,11 @@ struct Editor<'a> {
 
 impl Editor<'_> {
     /// Edits a map or list that is written as an indented block. Returns false for any other value.
-    fn block(&mut self, node: &YamlNode, wanted: &Value) -> bool {
+    fn edit_block(&mut self, node: &YamlNode, wanted: &Value) -> bool {
         let earlier = self.edits.len();
         let is_done = match (&node.value, wanted) {
-            (YamlValue::Map(entries), Value::Object(wanted)) => self.map(entries, wanted),
-            (YamlValue::List(items), Value::Array(wanted)) => self.list(items, wanted),
+            (YamlValue::Map(entries), Value::Object(wanted)) => self.edit_map(entries, wanted),
+            (YamlValue::List(items), Value::Array(wanted)) => self.edit_list(items, wanted),
             _ => false,
         };
 
@@ -219,11 +218,11 @@ impl Editor<'_> {
         if value_of(node) == *wanted {
             return true;
         }
-        self.block(node, wanted)
+        self.edit_block(node, wanted)
     }
 
     /// Edits a list item by item. Returns false if its length changes, or if an item can't be edited.
-    fn list(&mut self, items: &[YamlNode], wanted: &[Value]) -> bool {
+    fn edit_list(&mut self, items: &[YamlNode], wanted: &[Value]) -> bool {
         if items.len() != wanted.len() {
             return false;
         }
@@ -231,7 +230,7 @@ impl Editor<'_> {
     }
 
     /// Edits a map entry by entry. Returns false if it is not an indented block, or would become empty.
-    fn map(&mut self, entries: &[(YamlKey, YamlNode)], wanted: &Map<String, Value>) -> bool {
+    fn edit_map(&mut self, entries: &[(YamlKey, YamlNode)], wanted: &Map<String, Value>) -> bool {
         let Some((first, _)) = entries.first() else { return false };
         let Some((last, _)) = entries.last() else { return false };
 
@@ -259,23 +258,23 @@ impl Editor<'_> {
         let indent = self.prefix(last).replace('-', " ");
         let added = wanted.iter().filter(|(name, _)| entries.iter().all(|(key, _)| key.text != **name));
         let lines = added.map(|(key, value)| indent.clone() + &entry(key, value)).collect();
-        let end = self.extent(last).end;
+        let end = self.line_range(last).end;
         self.edits.push((end..end, lines));
         true
     }
 
     /// Replaces or removes an entry. Its comments move above it.
     fn replace(&mut self, key: &YamlKey, value: Option<&Value>) {
-        let extent = self.extent(key);
+        let line_range = self.line_range(key);
         let prefix = self.prefix(key);
 
         let comments =
-            self.lines.get(extent.clone()).unwrap_or_default().iter().filter_map(|line| comment(line));
+            self.lines.get(line_range.clone()).unwrap_or_default().iter().filter_map(|line| trailing_comment(line));
         let mut lines: Vec<_> = comments.map(|comment| prefix.replace('-', " ") + comment).collect();
         if let Some(value) = value {
             lines.push(prefix + &entry(&key.text, value));
         }
-        self.edits.push((extent, lines));
+        self.edits.push((line_range, lines));
     }
 
     /// What precedes a key on its line.
@@ -285,7 +284,7 @@ impl Editor<'_> {
     }
 
     /// The lines of a key and its value, counted from 0.
-    fn extent(&self, key: &YamlKey) -> Range<usize> {
+    fn line_range(&self, key: &YamlKey) -> Range<usize> {
         let depth = key.place.column.saturating_sub(1);
         let continues = |line: &str| {
             let content = line.trim_start();
@@ -311,7 +310,7 @@ fn has_content(line: &str) -> bool {
 
 /// The comment at the end of a line. A `#` can also be part of a value, so the comment begins at the first
 /// one where cutting the line doesn't change its meaning.
-fn comment(line: &str) -> Option<&str> {
+fn trailing_comment(line: &str) -> Option<&str> {
     let meaning = values(line).ok();
     let mut splits = line.match_indices('#').filter_map(|(at, _)| line.split_at_checked(at));
     splits.find(|(before, _)| values(before).ok() == meaning).map(|(_, comment)| comment)

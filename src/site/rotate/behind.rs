@@ -71,9 +71,9 @@ pub(super) fn broker(
         None => !handshake.presents(root),
         Some(_) => goal.replaced_root.as_ref().is_some_and(|replaced| handshake.presents(replaced)),
     };
-    let lack = if goal.brokers_verify && !handshake.accepts(root) {
+    let shortfall = if goal.brokers_must_accept_root && !handshake.accepts(root) {
         format!("does not accept the {} CA", goal.side)
-    } else if goal.brokers_present && has_wrong_certificate {
+    } else if goal.brokers_must_present_root && has_wrong_certificate {
         format!("has no certificate from the {} CA", goal.side)
     } else if accepts_retired {
         format!("still accepts the {} CA", goal.side.other())
@@ -81,39 +81,40 @@ pub(super) fn broker(
         return None;
     };
     behind(match network {
-        None => format!("{lack}; copy its files from the site directory and restart it"),
+        None => format!("{shortfall}; copy its files from the site directory and restart it"),
         Some(network) => format!(
-            "{lack}; update this broker of the network `{network}` as in docs/rotation.md#further-broker-networks, \
+            "{shortfall}; update this broker of the network `{network}` as in docs/rotation.md#further-broker-networks, \
              and restart it"
         ),
     })
 }
 
-/// The instances that are behind. All that the site names (`described`) or the cluster misses must answer.
-pub(super) fn instances(goal: &PhaseGoal, reported: &ReportedKeys, described: &[String]) -> Vec<Behind> {
+/// The instances that are behind. Every instance that site.yaml lists, or that another instance reports as missing,
+/// must answer.
+pub(super) fn instances(goal: &PhaseGoal, reported: &ReportedKeys, listed_in_site: &[String]) -> Vec<Behind> {
     let mut behind = Vec::new();
     let mut add = |name: &str, why: &str| behind.push(Behind::new(MemberKind::Instance, name, why));
 
-    // site.yaml may have another name for a machine than its instance has, so its names only count as unheard
-    // if fewer instances were found than it lists.
-    let mut unheard = BTreeSet::new();
-    if reported.instances.len() + reported.failed.len() < described.len() {
-        unheard.extend(described);
+    // site.yaml may have another name for a machine than its instance has, so its names only count as not responding if
+    // fewer instances were found than it lists.
+    let mut not_responding = BTreeSet::new();
+    if reported.instances.len() + reported.failed.len() < listed_in_site.len() {
+        not_responding.extend(listed_in_site);
     }
     let missed = reported.instances.iter().flat_map(|report| &report.missing);
-    unheard.extend(missed.filter(|name| !goal.removed_instances.contains(*name)));
+    not_responding.extend(missed.filter(|name| !goal.removed_instances.contains(*name)));
 
     for report in &reported.instances {
-        unheard.remove(&report.instance);
-        if let Some(why) = instance_lacks(goal, &report.own) {
+        not_responding.remove(&report.instance);
+        if let Some(why) = instance_shortfall(goal, &report.own) {
             add(&report.instance, &why);
         }
     }
     for (name, why) in &reported.failed {
-        unheard.remove(name);
+        not_responding.remove(name);
         add(name, why);
     }
-    for name in unheard {
+    for name in not_responding {
         add(name, "is not responding");
     }
 
@@ -124,7 +125,7 @@ pub(super) fn instances(goal: &PhaseGoal, reported: &ReportedKeys, described: &[
 }
 
 /// Why an instance with these keys has not reached the goal, and what to do about it.
-fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
+fn instance_shortfall(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
     if let Some(problem) = own.problems.first() {
         return Some(problem.clone());
     }
@@ -144,11 +145,11 @@ fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
             goal.side
         ));
     }
-    lacks(goal, &own.keys).map(|lack| format!("{lack}; install the current provisioner/ files"))
+    key_shortfall(goal, &own.keys).map(|shortfall| format!("{shortfall}; install the current provisioner/ files"))
 }
 
 /// The first way in which the keys of an instance or a server miss the goal.
-fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
+fn key_shortfall(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     let roots = keys.roots.as_deref().unwrap_or_default();
     let trusts = |pem: &String| root_fingerprints(pem).iter().any(|root| roots.contains(root));
 
@@ -167,13 +168,13 @@ fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
 
 /// The servers that are behind. If their list is incomplete, one more entry stands for those it has missed.
 pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> {
-    if !goal.moves_servers {
+    if !goal.applies_to_servers {
         return Vec::new();
     }
     let mut behind: Vec<_> = reported
         .servers
         .iter()
-        .filter_map(|host| server(goal, host).or_else(|| silent(reported, host)))
+        .filter_map(|host| server(goal, host).or_else(|| behind_if_silent(reported, host)))
         .collect();
 
     // Servers that wait in provisioning mode get the present signing key and roots when their turn comes, but
@@ -197,8 +198,8 @@ pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> 
     behind
 }
 
-/// A record only says what a server was sent. Its answer shows that it still gets in with that.
-fn silent(reported: &ReportedKeys, host: &HostKeys) -> Option<Behind> {
+/// A record only says what a server was sent. Only an answer shows that the broker still accepts it.
+fn behind_if_silent(reported: &ReportedKeys, host: &HostKeys) -> Option<Behind> {
     let why = "is not responding, so it may be locked out; start it, or run `forget` for it if it was \
          decommissioned";
     (reported.is_after_scan && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
@@ -209,7 +210,7 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
     if host.state == HostState::Restarting {
         return Some(behind("is being provisioned"));
     }
-    // A call would replace the configuration of a server that somebody else manages.
+    // Reprovisioning would replace the configuration of a server that somebody else manages.
     if host.is_foreign {
         return Some(behind(
             "was not provisioned by this deployment; to take it over, use `reprovision \
@@ -217,15 +218,15 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
         ));
     }
 
-    let lack = match host.provisioned {
+    let shortfall = match host.provisioned {
         None => Some("uses keys that Quartermaster has no record of".to_owned()),
         // In a rollback, the server may have been given the other provisioning.jwt since it last showed one.
         Some(at) if goal.provisioned_after.is_some_and(|after| at <= after) => {
             Some("has not been provisioned since the rollback, so its provisioning.jwt is unknown".to_owned())
         }
-        Some(_) => lacks(goal, &host.keys),
+        Some(_) => key_shortfall(goal, &host.keys),
     };
-    let Some(lack) = lack else {
+    let Some(shortfall) = shortfall else {
         // The right keys only count once the server has been in service with them. An `Absent` server did so before
         // it went silent.
         if matches!(host.state, HostState::Serving | HostState::Absent) {
@@ -235,9 +236,9 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
     };
 
     let why = match &host.obstacle {
-        Some(obstacle) => format!("{lack}; {obstacle}"),
-        None if host.is_requested => format!("{lack}; it is queued for reprovisioning"),
-        None => lack,
+        Some(obstacle) => format!("{shortfall}; {obstacle}"),
+        None if host.is_requested => format!("{shortfall}; it is queued for reprovisioning"),
+        None => shortfall,
     };
     Some(Behind { needs_reprovision: !host.is_requested, ..behind(&why) })
 }
@@ -250,7 +251,7 @@ mod tests {
     use crate::api::KeysReport;
 
     fn goal() -> PhaseGoal {
-        PhaseGoal { signer: Some("new".to_owned()), moves_servers: true, ..PhaseGoal::default() }
+        PhaseGoal { signer: Some("new".to_owned()), applies_to_servers: true, ..PhaseGoal::default() }
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Connects to a broker, and hangs up after the handshake.
-    pub(super) fn with(host: &str, port: u16, timeout: Duration) -> io::Result<Self> {
+    pub(super) fn perform(host: &str, port: u16, timeout: Duration) -> io::Result<Self> {
         let mut stream = connect(host, port, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;

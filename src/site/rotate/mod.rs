@@ -130,7 +130,7 @@ impl RotateArgs {
             RotateAction::Signer => self.begin(KeyKind::Signer, outcome, out),
             RotateAction::Ca => self.begin(KeyKind::Ca, outcome, out),
             RotateAction::Token => self.begin(KeyKind::Token, outcome, out),
-            RotateAction::Continue => self.proceed(outcome),
+            RotateAction::Continue => self.continue_rotation(outcome),
             RotateAction::Status => self.status(outcome),
             RotateAction::Rollback => self.roll_back(outcome),
             RotateAction::Issuer => usage(
@@ -164,7 +164,7 @@ impl RotateArgs {
     fn access_to(&self, site: &Site) -> AccessArgs {
         let mut access = self.access.clone();
         if access.config.is_none() {
-            access.config = Some(site.provisioner_file());
+            access.config = Some(site.control_config_path());
         }
         access
     }
@@ -199,9 +199,9 @@ impl RotateArgs {
                 )));
             }
 
-            // This releases the directory's lock, which `proceed` takes again.
+            // This releases the directory's lock, which `continue_rotation` takes again.
             drop(site);
-            return self.proceed(outcome);
+            return self.continue_rotation(outcome);
         }
 
         if self.force.is_some() {
@@ -224,25 +224,25 @@ impl RotateArgs {
             out.text(&format!("{}\n", fold_for_stdout(&outcome.text())));
             outcome.notes.clear();
         }
-        self.proceed(outcome)
+        self.continue_rotation(outcome)
     }
 
     /// `rotate continue`: lets the network catch up, and then begins the next phase or ends the rotation.
-    fn proceed(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
+    fn continue_rotation(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         let Some(watch) = self.watch()? else {
             outcome.say("No rotation is in progress.");
             return Ok(());
         };
         let rotation = &watch.rotation;
 
-        let seen =
-            if self.folder.dry_run { watch.look() } else { watch.catch_up(self.wait.unwrap_or_default()) };
-        let may_have_lost_all = seen.may_have_lost_all(&watch.goal);
+        let observation =
+            if self.folder.dry_run { watch.observe() } else { watch.catch_up(self.wait.unwrap_or_default()) };
+        let may_have_locked_out_all = observation.may_have_locked_out_all(&watch.goal);
         let may_end = match self.force {
-            None => seen.behind.is_empty(),
+            None => observation.behind.is_empty(),
             // An entry without a name stands for servers that could not be listed, which may be all of them.
             Some(ForceScope::Servers) => {
-                seen.behind.iter().all(Behind::is_named_server) && !may_have_lost_all
+                observation.behind.iter().all(Behind::is_named_server) && !may_have_locked_out_all
             }
             Some(ForceScope::All) => true,
         };
@@ -250,9 +250,9 @@ impl RotateArgs {
         if !may_end {
             outcome.ok = false;
             outcome.show_phase(rotation);
-            outcome.show_behind(seen.behind);
-            outcome.show_left_behind(seen.left_behind, rotation);
-            if may_have_lost_all {
+            outcome.show_behind(observation.behind);
+            outcome.show_left_behind(observation.left_behind, rotation);
+            if may_have_locked_out_all {
                 outcome.say(
                     "None of the servers that have received the keys of this phase is responding, so all \
                          of them may be locked out.",
@@ -281,7 +281,7 @@ impl RotateArgs {
             ));
         }
 
-        let left_behind = [seen.behind, seen.left_behind].concat();
+        let left_behind = [observation.behind, observation.left_behind].concat();
         let servers = left_behind.iter().filter(|member| member.is_named_server());
         let next = rotation.advance(&mut site, servers.map(|server| server.name.clone()))?;
         outcome.show_left_behind(left_behind, rotation);
@@ -357,13 +357,13 @@ impl RotateArgs {
             return Ok(());
         };
 
-        let seen = watch.look();
+        let observation = watch.observe();
         outcome.show_phase(&watch.rotation);
-        if seen.behind.is_empty() {
+        if observation.behind.is_empty() {
             outcome.say("The phase is complete. Next, run `quartermaster rotate continue`.");
         }
-        outcome.show_behind(seen.behind);
-        outcome.show_left_behind(seen.left_behind, &watch.rotation);
+        outcome.show_behind(observation.behind);
+        outcome.show_left_behind(observation.left_behind, &watch.rotation);
         Ok(())
     }
 }

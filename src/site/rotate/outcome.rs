@@ -47,13 +47,13 @@ pub(super) struct HolderGroup {
 impl HolderGroup {
     fn paragraph(&self) -> String {
         let Self { kind, keys, state, names } = self;
-        let members = count(*kind, names.len());
+        let members = count_of_kind(*kind, names.len());
         let title = match state {
             Some(state) => format!("{members}, {state}"),
             None => members,
         };
 
-        let mut lines = vec![format!("{title}: {}", list(names, MAX_NAMED))];
+        let mut lines = vec![format!("{title}: {}", shortened_list(names, MAX_NAMED))];
         for (what, value) in [("signer", &keys.signer), ("roots", &keys.roots), ("token", &keys.token)] {
             lines.push(format!("  {what:<8}{}", plain_text(value.as_deref().unwrap_or("-"), false)));
         }
@@ -76,14 +76,14 @@ impl Outcome {
 
     pub(crate) fn show_behind(&mut self, behind: Vec<Behind>) {
         if !behind.is_empty() {
-            self.say(format!("Not updated yet:\n{}", groups(&behind, MAX_NAMED)));
+            self.say(format!("Not updated yet:\n{}", lines_by_reason(&behind, MAX_NAMED)));
         }
         self.behind = behind;
     }
 
     pub(crate) fn show_left_behind(&mut self, left: Vec<Behind>, rotation: &Rotation) {
         if !left.is_empty() {
-            self.say(format!("Skipped with --force:\n{}\n{}", groups(&left, usize::MAX), fate(rotation)));
+            self.say(format!("Skipped with --force:\n{}\n{}", lines_by_reason(&left, usize::MAX), consequence_of_skipping(rotation)));
         }
         self.left_behind = left;
     }
@@ -120,8 +120,7 @@ impl Outcome {
     }
 }
 
-/// What happens to those that miss this phase.
-const fn fate(rotation: &Rotation) -> &'static str {
+const fn consequence_of_skipping(rotation: &Rotation) -> &'static str {
     match (rotation.kind, rotation.phase) {
         (KeyKind::Signer, _) => "They keep working until their credentials expire.",
         (KeyKind::Ca, Phase::Retire) => {
@@ -136,7 +135,7 @@ const fn fate(rotation: &Rotation) -> &'static str {
 }
 
 /// Two lines for each kind of member and reason: how many they are, and their names.
-fn groups(behind: &[Behind], max_names: usize) -> String {
+fn lines_by_reason(behind: &[Behind], max_names: usize) -> String {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for member in behind {
         found.entry((member.kind, &member.why)).or_default().push(member.name.clone());
@@ -144,13 +143,13 @@ fn groups(behind: &[Behind], max_names: usize) -> String {
 
     let mut lines = Vec::new();
     for ((kind, why), names) in found {
-        lines.push(format!("  {:<14} {why}", count(kind, names.len())));
-        lines.push(format!("  {:<14} {}", "", list(&names, max_names)));
+        lines.push(format!("  {:<14} {why}", count_of_kind(kind, names.len())));
+        lines.push(format!("  {:<14} {}", "", shortened_list(&names, max_names)));
     }
     lines.join("\n")
 }
 
-fn count(kind: MemberKind, number: usize) -> String {
+fn count_of_kind(kind: MemberKind, number: usize) -> String {
     match kind {
         MemberKind::Broker => counted(number, "broker", "brokers"),
         MemberKind::Instance => counted(number, "instance", "instances"),
@@ -158,7 +157,7 @@ fn count(kind: MemberKind, number: usize) -> String {
     }
 }
 
-fn list(names: &[String], max_names: usize) -> String {
+fn shortened_list(names: &[String], max_names: usize) -> String {
     match names.split_at_checked(max_names) {
         Some((first, rest)) if !rest.is_empty() => format!("{}, … (--json lists all)", first.join(", ")),
         _ => names.join(", "),

@@ -16,7 +16,7 @@ use crate::cli::control::{
 };
 use crate::environment::system_context;
 
-/// So many names of the greatest length fit into one request.
+/// This many names fit into one request, even if each has the maximum length.
 const NAMES_PER_REQUEST: usize = 200;
 /// How long the instance may take for a fleet scan.
 const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
@@ -57,22 +57,22 @@ pub(super) struct ReportedKeys {
 impl ReportedKeys {
     /// Asks the instances. A failure is recorded in `why_incomplete`, and what was found until then is kept.
     pub(super) fn collect(access: &AccessArgs) -> Self {
-        Self::default().filled(access)
+        Self::default().ask_for_keys(access)
     }
 
     /// Like [`Self::collect`], after a new fleet scan.
     pub(crate) fn collect_after_scan(access: &AccessArgs) -> Self {
-        Self { is_after_scan: true, ..Self::default() }.filled(access)
+        Self { is_after_scan: true, ..Self::default() }.ask_for_keys(access)
     }
 
-    fn filled(self, access: &AccessArgs) -> Self {
+    fn ask_for_keys(self, access: &AccessArgs) -> Self {
         let mut reported = self;
-        let taken = with_instances(access, async |instances| {
+        let result = with_instances(access, async |instances| {
             reported.ask_instances(instances).await?;
             reported.list_servers(instances).await
         });
 
-        reported.why_incomplete = taken.err().map(|error| error.to_string());
+        reported.why_incomplete = result.err().map(|error| error.to_string());
         reported
     }
 
@@ -96,7 +96,7 @@ impl ReportedKeys {
     }
 
     async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), InstancesError> {
-        let responsible = self.responsible()?;
+        let responsible = self.reprovisioning_instance()?;
         let name = responsible.instance.clone();
         // It knows all servers once it has the records of the other instances and has taken a fleet scan.
         let is_complete = responsible.knows_all_hosts;
@@ -104,8 +104,8 @@ impl ReportedKeys {
         let mut fields = RequestFields::new();
         fields.extend(self.is_after_scan.then(|| ("fresh".to_owned(), true.into())));
         loop {
-            let extra = if fields.contains_key("fresh") { FLEET_SCAN_WITHIN } else { Duration::ZERO };
-            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra).await?;
+            let extra_timeout = if fields.contains_key("fresh") { FLEET_SCAN_WITHIN } else { Duration::ZERO };
+            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra_timeout).await?;
             self.servers.extend(page.hosts);
             let Some(next) = page.next else { break };
             fields = RequestFields::from_iter([("after".to_owned(), next.into())]);
@@ -117,7 +117,7 @@ impl ReportedKeys {
         Err(InstancesError::IncompleteList { instance: name })
     }
 
-    fn responsible(&self) -> Result<&KeysReport, InstancesError> {
+    fn reprovisioning_instance(&self) -> Result<&KeysReport, InstancesError> {
         let found = self.instances.iter().find(|report| report.is_responsible);
         found.ok_or(InstancesError::NobodyResponsible)
     }
@@ -131,7 +131,7 @@ impl ReportedKeys {
         why: &str,
         max_failures: Option<u32>,
     ) -> Result<Duration, InstancesError> {
-        let instance = &self.responsible()?.instance;
+        let instance = &self.reprovisioning_instance()?.instance;
         let mut fields = RequestFields::new();
         fields.insert("who".to_owned(), user(&system_context()).into());
         fields.insert("why".to_owned(), why.into());

@@ -1,8 +1,8 @@
 //! Watches the running network until it has reached the goal of one phase in the replacement of a key.
 //!
-//! The watch has the servers that are behind reprovisioned, each at most once; brokers and instances need the
-//! operator. No server is reprovisioned while one of those is behind, because it could be given the keys of another
-//! phase, or be refused with those of this one.
+//! The watch reprovisions each server that is behind at most once. Brokers and instances are updated by the operator.
+//! No server is reprovisioned while one of those is behind, because it could be given the keys of another phase, or be
+//! refused with those of this one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ use crate::cli::control::AccessArgs;
 use crate::site::Description;
 use crate::site::rotation::{PhaseGoal, Rotation};
 
-/// The shortest and the longest pause between two looks.
+/// The shortest and the longest pause between two observations.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
@@ -44,7 +44,7 @@ pub(super) struct Observation {
 
 impl Observation {
     /// Whether some servers should have the keys of the phase, and none of them answers.
-    pub(crate) fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
+    pub(crate) fn may_have_locked_out_all(&self, goal: &PhaseGoal) -> bool {
         let mut caught_up =
             self.reported.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
         self.reported.is_after_scan && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
@@ -53,30 +53,30 @@ impl Observation {
 
 impl PhaseWatch {
     /// Observes brokers, instances and servers once, and changes nothing.
-    pub(super) fn look(&self) -> Observation {
-        let seen = self.judge(ReportedKeys::collect(&self.access));
+    pub(super) fn observe(&self) -> Observation {
+        let observation = self.compare_with_goal(ReportedKeys::collect(&self.access));
 
         // A fleet scan is costly, so it waits until nothing else is in the way.
-        let may_end = seen.behind.is_empty() || self.is_forced;
-        let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && may_end;
-        if would_drop_a_key { self.judge(ReportedKeys::collect_after_scan(&self.access)) } else { seen }
+        let may_end = observation.behind.is_empty() || self.is_forced;
+        let would_drop_a_key = self.goal.servers_must_answer && self.goal.applies_to_servers && may_end;
+        if would_drop_a_key { self.compare_with_goal(ReportedKeys::collect_after_scan(&self.access)) } else { observation }
     }
 
-    fn judge(&self, reported: ReportedKeys) -> Observation {
+    fn compare_with_goal(&self, reported: ReportedKeys) -> Observation {
         let Self { rotation, goal, description, .. } = self;
         let mut all = Vec::new();
 
         // Brokers only matter if the phase is about the CA that they trust, or that their certificate is
         // from.
-        if goal.brokers_verify || goal.brokers_present {
+        if goal.brokers_must_accept_root || goal.brokers_must_present_root {
             all.extend(self.brokers_behind(&reported));
         }
 
-        // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
-        // which the site's description doesn't list.
-        let names_instances = description.cluster && !description.kubernetes;
-        let described = if names_instances { description.instances.as_slice() } else { &[] };
-        all.extend(behind::instances(goal, &reported, described));
+        // All instances of a cluster must answer. In Kubernetes they are pods, which the site's description doesn't
+        // list.
+        let site_lists_instances = description.cluster && !description.kubernetes;
+        let listed_in_site = if site_lists_instances { description.instances.as_slice() } else { &[] };
+        all.extend(behind::instances(goal, &reported, listed_in_site));
         all.extend(behind::servers(goal, &reported));
 
         let is_left_behind = |member: &Behind| {
@@ -90,7 +90,7 @@ impl PhaseWatch {
     fn brokers_behind(&self, reported: &ReportedKeys) -> Vec<Behind> {
         let timeout = self.access.timeout;
         let own = self.description.brokers.iter().filter_map(|broker| {
-            let handshake = Handshake::with(broker.host(), broker.port(), timeout);
+            let handshake = Handshake::perform(broker.host(), broker.port(), timeout);
             behind::broker(&self.goal, &format!("{}:{}", broker.host(), broker.port()), None, handshake)
         });
 
@@ -99,35 +99,35 @@ impl PhaseWatch {
         for broker in &self.description.brokers {
             reported.remove(&format!("{}:{}", broker.host(), broker.port()));
         }
-        let further = reported.into_iter().filter_map(|(address, network)| {
+        let further_networks = reported.into_iter().filter_map(|(address, network)| {
             let handshake =
-                host_and_port(address).and_then(|(host, port)| Handshake::with(host, port, timeout));
+                split_host_and_port(address).and_then(|(host, port)| Handshake::perform(host, port, timeout));
             behind::broker(&self.goal, address, Some(network), handshake)
         });
-        own.chain(further).collect()
+        own.chain(further_networks).collect()
     }
 
     /// Returns when none is behind, or when the time is over. Each server is reprovisioned at most once.
     pub(crate) fn catch_up(&self, timeout: Duration) -> Observation {
         let began = Instant::now();
         let mut reprovisioned = BTreeSet::new();
-        let mut shown = String::new();
+        let mut last_progress = String::new();
 
         loop {
-            let seen = self.look();
-            self.reprovision(&seen, &mut reprovisioned);
+            let observation = self.observe();
+            self.reprovision(&observation, &mut reprovisioned);
 
             let remaining = timeout.saturating_sub(began.elapsed());
-            let Some(first) = seen.behind.first() else { return seen };
+            let Some(first) = observation.behind.first() else { return observation };
             if remaining.is_zero() {
-                return seen;
+                return observation;
             }
 
             let progress =
-                format!("{} not updated yet, such as {}: {}\n", seen.behind.len(), first.name, first.why);
-            if progress != shown {
+                format!("{} not updated yet, such as {}: {}\n", observation.behind.len(), first.name, first.why);
+            if progress != last_progress {
                 say(&progress);
-                shown = progress;
+                last_progress = progress;
             }
 
             // The longer the phase takes, the less often it is worth looking.
@@ -136,14 +136,14 @@ impl PhaseWatch {
         }
     }
 
-    fn reprovision(&self, seen: &Observation, reprovisioned: &mut BTreeSet<String>) {
+    fn reprovision(&self, observation: &Observation, reprovisioned: &mut BTreeSet<String>) {
         // While a broker or an instance is behind, a server could be given the keys of another phase, or be
         // refused with those of this one.
-        if seen.behind.iter().any(|member| member.kind != MemberKind::Server) {
+        if observation.behind.iter().any(|member| member.kind != MemberKind::Server) {
             return;
         }
 
-        let members = seen.behind.iter().chain(&seen.left_behind);
+        let members = observation.behind.iter().chain(&observation.left_behind);
         let wanted =
             members.filter(|member| member.needs_reprovision && !reprovisioned.contains(&member.name));
         let names: Vec<_> = wanted.map(|member| member.name.clone()).collect();
@@ -152,7 +152,7 @@ impl PhaseWatch {
         }
 
         let why = format!("rotation of the {}", self.rotation.kind);
-        match seen.reported.reprovision(&self.access, &names, &why, self.max_failures) {
+        match observation.reported.reprovision(&self.access, &names, &why, self.max_failures) {
             Ok(time) => {
                 say(&format!(
                     "Reprovisioning {}, which takes about {}.\n",
@@ -167,7 +167,7 @@ impl PhaseWatch {
 }
 
 /// Splits `host:port`, and removes the brackets of an IPv6 address.
-fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
+fn split_host_and_port(address: &str) -> io::Result<(&str, u16)> {
     let (host, port) = address.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
     Ok((host.trim_matches(['[', ']']), port.parse().map_err(io::Error::other)?))
 }

@@ -41,13 +41,12 @@ pub(crate) struct PhaseGoal {
     /// The CA that must have signed the instances' own certificate.
     pub login_signer: Option<String>,
     /// Brokers must accept the clients of `root`.
-    pub brokers_verify: bool,
+    pub brokers_must_accept_root: bool,
     /// Brokers must have a certificate of `root`.
-    pub brokers_present: bool,
-    /// The goal also holds for servers.
-    pub moves_servers: bool,
+    pub brokers_must_present_root: bool,
+    pub applies_to_servers: bool,
     /// The end of this phase may lock servers out, so each has to answer once more. A signing key stays valid.
-    pub needs_answers: bool,
+    pub servers_must_answer: bool,
     /// Servers must have been provisioned after this time, in Unix seconds. The provisioning.jwt that they
     /// showed earlier may have been replaced since.
     pub provisioned_after: Option<i64>,
@@ -55,24 +54,24 @@ pub(crate) struct PhaseGoal {
 
 impl Rotation {
     pub(crate) fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
-        let key_set = self.target();
+        let side = self.target();
         let mut goal = PhaseGoal {
-            side: key_set,
+            side,
             removed_instances: site.history.removed_instances.clone(),
-            needs_answers: self.phase >= Phase::Switch,
+            servers_must_answer: self.phase >= Phase::Switch,
             ..PhaseGoal::default()
         };
 
         match self.kind {
             KeyKind::Signer => {
-                goal.signer = Some(signer(site)?);
-                goal.moves_servers = true;
+                goal.signer = Some(current_signer_fingerprint(site)?);
+                goal.applies_to_servers = true;
             }
             KeyKind::Token => {
                 goal.token = Some(token_fingerprint(&site.shared.token));
                 goal.previous_token =
                     material::previous_token(site, self)?.map(|token| token_fingerprint(&token));
-                goal.moves_servers = true;
+                goal.applies_to_servers = true;
 
                 // Servers only show their provisioning.jwt while they are provisioned. Any of them may have
                 // got the new file since, so a rollback has to see all of them again.
@@ -83,14 +82,14 @@ impl Rotation {
             KeyKind::Ca => {
                 // In a network with tokens, the CA only certifies brokers, so nothing changes for servers.
                 let uses_certificates = !site.description.uses_tokens();
-                goal.root = Some(material::root(site, key_set)?);
-                goal.replaced_root = Some(material::root(site, key_set.other())?);
-                goal.brokers_verify = uses_certificates;
-                goal.brokers_present = self.phase >= Phase::Switch;
+                goal.root = Some(material::root(site, side)?);
+                goal.replaced_root = Some(material::root(site, side.other())?);
+                goal.brokers_must_accept_root = uses_certificates;
+                goal.brokers_must_present_root = self.phase >= Phase::Switch;
 
                 if uses_certificates && self.phase >= Phase::Reissue {
-                    goal.signer = Some(signer(site)?);
-                    goal.moves_servers = true;
+                    goal.signer = Some(current_signer_fingerprint(site)?);
+                    goal.applies_to_servers = true;
                 }
                 if uses_certificates && self.phase >= Phase::Switch {
                     goal.login_signer = Some(signer_of(site, "provisioner/provisioner.pem")?);
@@ -105,7 +104,7 @@ impl Rotation {
 }
 
 /// The fingerprint of the signing key in the site directory.
-fn signer(site: &Site) -> Result<String, SiteError> {
+fn current_signer_fingerprint(site: &Site) -> Result<String, SiteError> {
     let found = if site.description.uses_tokens() {
         let claims = parse_client(site.files.read("provisioner/signer.jwt")?.trim()).ok();
         claims.and_then(|claims| claims.standard.public_key).as_deref().map(key_fingerprint)

@@ -12,18 +12,17 @@ use rcgen::KeyPair;
 use zeroize::Zeroizing;
 
 use super::{KeyKind, KeySide, Phase, Rotation};
-use crate::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, password};
+use crate::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, random_password};
 use crate::site::verify::require_accepted;
-use crate::site::{CredentialKind, Files, Site, SiteError, offline};
+use crate::site::{CredentialKind, Files, Site, SiteError, read_offline_file};
 
-/// Where a file is kept while the rotation lasts.
-fn kept(key_set: KeySide, name: &str) -> String {
-    format!(".site/rotation-{key_set}-{name}")
+fn saved_copy_name(side: KeySide, name: &str) -> String {
+    format!(".site/rotation-{side}-{name}")
 }
 
 /// The key of a root never leaves `offline/`, the directory that the operator keeps off this machine.
-fn root_key_file(key_set: KeySide) -> String {
-    format!("offline/ca-{key_set}.key")
+fn root_key_file(side: KeySide) -> String {
+    format!("offline/ca-{side}.key")
 }
 
 /// The signing key, and its token or certificate.
@@ -31,15 +30,15 @@ const fn signer_files(site: &Site) -> [&'static str; 2] {
     if site.description.uses_tokens() { ["signer.seed", "signer.jwt"] } else { ["signer.key", "signer.pem"] }
 }
 
-fn copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> {
+fn stage_copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> {
     let text = site.files.read(from)?;
-    site.files.secret(to, text);
+    site.files.put_secret(to, text);
     Ok(())
 }
 
 /// The root certificate of this side, in PEM.
-pub(super) fn root(site: &Site, key_set: KeySide) -> Result<String, SiteError> {
-    Ok(site.files.read(&kept(key_set, "ca.pem"))?.to_string())
+pub(super) fn root(site: &Site, side: KeySide) -> Result<String, SiteError> {
+    Ok(site.files.read(&saved_copy_name(side, "ca.pem"))?.to_string())
 }
 
 /// The second token that the instances accept in this phase.
@@ -50,12 +49,12 @@ pub(super) fn previous_token(
     if rotation.kind != KeyKind::Token || rotation.phase == Phase::Retire {
         return Ok(None);
     }
-    site.files.read(&kept(rotation.target().other(), "token")).map(Some)
+    site.files.read(&saved_copy_name(rotation.target().other(), "token")).map(Some)
 }
 
 /// Whether a rotation of the CA has moved the intermediate CA to another root than this one.
 pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<bool, SiteError> {
-    if !files.has(&kept(KeySide::New, "ca.pem")) {
+    if !files.has(&saved_copy_name(KeySide::New, "ca.pem")) {
         return Ok(false);
     }
 
@@ -65,7 +64,7 @@ pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<b
 
 /// Makes the new key, and keeps copies of both sides. Nothing uses the new one yet.
 pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
-    if let Some(why) = why_not_ours(site, kind)? {
+    if let Some(why) = why_cannot_rotate(site, kind)? {
         return Err(SiteError::Refused(format!(
             "cannot rotate the {kind}, because {why}; follow docs/rotation.md#without-rotate"
         )));
@@ -75,15 +74,14 @@ pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
         KeyKind::Signer => create_signer(site),
         KeyKind::Ca => create_root(site),
         KeyKind::Token => {
-            site.files.secret(kept(KeySide::Old, "token"), site.shared.token.clone());
-            site.files.secret(kept(KeySide::New, "token"), password()?);
+            site.files.put_secret(saved_copy_name(KeySide::Old, "token"), site.shared.token.clone());
+            site.files.put_secret(saved_copy_name(KeySide::New, "token"), random_password()?);
             Ok(())
         }
     }
 }
 
-/// Why the site can't replace this key by itself. `None` if it can.
-fn why_not_ours(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
+fn why_cannot_rotate(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
     let description = &site.description;
     Ok(match kind {
         KeyKind::Token if site.shared.has_foreign_image => Some("provisioning.jwt was not created by `init`"),
@@ -96,9 +94,9 @@ fn why_not_ours(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, Site
     })
 }
 
-fn keep_signer(site: &mut Site) -> Result<(), SiteError> {
+fn save_old_signer(site: &mut Site) -> Result<(), SiteError> {
     for name in signer_files(site) {
-        copy(site, &format!("provisioner/{name}"), kept(KeySide::Old, name))?;
+        stage_copy(site, &format!("provisioner/{name}"), saved_copy_name(KeySide::Old, name))?;
     }
     Ok(())
 }
@@ -109,16 +107,16 @@ fn create_signer(site: &mut Site) -> Result<(), SiteError> {
         site.trusted_authority()?;
     }
 
-    keep_signer(site)?;
-    site.make_signer(&kept(KeySide::New, "signer"))
+    save_old_signer(site)?;
+    site.make_signer(&saved_copy_name(KeySide::New, "signer"))
 }
 
 fn create_root(site: &mut Site) -> Result<(), SiteError> {
     require_no_other_ca(site)?;
-    let old_key = offline(&site.files, "offline/ca.key", "")?;
+    let old_key = read_offline_file(&site.files, "offline/ca.key", "")?;
     let old_root = site.trusted_authority()?.chain();
-    site.files.secret(root_key_file(KeySide::Old), old_key);
-    site.files.secret(kept(KeySide::Old, "ca.pem"), old_root);
+    site.files.put_secret(root_key_file(KeySide::Old), old_key);
+    site.files.put_secret(saved_copy_name(KeySide::Old, "ca.pem"), old_root);
 
     // A handshake only shows the names of the CAs that a broker accepts, so this one must be new.
     let terms = certificate_terms(ROOT_VALIDITY)?;
@@ -128,16 +126,16 @@ fn create_root(site: &mut Site) -> Result<(), SiteError> {
 
     let key = Zeroizing::new(key.serialize_pem());
     let authority = Authority::from_pem(&root, &key)?;
-    site.files.secret(root_key_file(KeySide::New), key);
-    site.files.secret(kept(KeySide::New, "ca.pem"), root);
+    site.files.put_secret(root_key_file(KeySide::New), key);
+    site.files.put_secret(saved_copy_name(KeySide::New, "ca.pem"), root);
 
     if site.description.certificates {
-        keep_signer(site)?;
+        save_old_signer(site)?;
         let key = KeyPair::generate()?;
         let chain = authority.delegate(SIGNER_NAME, &key, certificate_terms(site.description.validity)?)?;
         require_accepted("the new intermediate CA", &chain, &authority.anchor())?;
-        site.files.secret(kept(KeySide::New, "signer.pem"), chain);
-        site.files.secret(kept(KeySide::New, "signer.key"), key.serialize_pem());
+        site.files.put_secret(saved_copy_name(KeySide::New, "signer.pem"), chain);
+        site.files.put_secret(saved_copy_name(KeySide::New, "signer.key"), key.serialize_pem());
     }
     Ok(())
 }
@@ -154,7 +152,7 @@ fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
 /// Refuses a rollback to an expired signing key: servers that return for new credentials would get none.
 pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
     let [_, credential] = signer_files(site);
-    let Some(text) = site.files.get(&kept(KeySide::Old, credential))? else { return Ok(()) };
+    let Some(text) = site.files.get(&saved_copy_name(KeySide::Old, credential))? else { return Ok(()) };
 
     let expires = match parse_client(text.trim()) {
         Ok(claims) => claims.standard.exp,
@@ -170,58 +168,58 @@ pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
 
 /// Stages the files of the rotation's phase.
 pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), SiteError> {
-    let key_set = rotation.target();
+    let side = rotation.target();
     match rotation.kind {
-        KeyKind::Signer => install_signer(site, key_set)?,
-        KeyKind::Token => site.shared.token = site.files.read(&kept(key_set, "token"))?,
+        KeyKind::Signer => install_signer(site, side)?,
+        KeyKind::Token => site.shared.token = site.files.read(&saved_copy_name(side, "token"))?,
         KeyKind::Ca => {
             require_no_other_ca(site)?;
             // Nothing may move to a root whose key is lost.
-            root_key(site, key_set)?;
+            root_key(site, side)?;
             install_roots(site, rotation)?;
 
             if rotation.phase >= Phase::Reissue && site.description.certificates {
-                install_signer(site, key_set)?;
+                install_signer(site, side)?;
             }
-            // `rotation.own_certificates` is the side that has signed them, so they are replaced only once.
-            if rotation.phase >= Phase::Switch && rotation.own_certificates != key_set {
-                install_authority(site, key_set)?;
+            // The site's own certificates are replaced only once.
+            if rotation.phase >= Phase::Switch && rotation.own_certificates != side {
+                install_authority(site, side)?;
                 discard_certificates(site);
-                rotation.own_certificates = key_set;
+                rotation.own_certificates = side;
             }
         }
     }
     Ok(())
 }
 
-fn install_signer(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
+fn install_signer(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
     let [key, credential] = signer_files(site);
 
     // If the key is in place, its credential stays too: `init --renew` may have extended that meanwhile.
     let installed = site.files.get(&format!("provisioner/{key}"))?;
-    let wanted = site.files.read(&kept(key_set, key))?;
+    let wanted = site.files.read(&saved_copy_name(side, key))?;
     if installed == Some(wanted) {
         return Ok(());
     }
 
     for name in [key, credential] {
-        copy(site, &kept(key_set, name), format!("provisioner/{name}"))?;
+        stage_copy(site, &saved_copy_name(side, name), format!("provisioner/{name}"))?;
     }
     Ok(())
 }
 
 /// Adds the target's root to the trusted ones, and in the last phase removes the other. Further roots stay.
 fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
-    let key_set = rotation.target();
+    let side = rotation.target();
     let mut roots = blocks(site.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
 
-    for wanted in blocks(&root(site, key_set)?, CERTIFICATE) {
+    for wanted in blocks(&root(site, side)?, CERTIFICATE) {
         if !roots.contains(&wanted) {
             roots.push(wanted);
         }
     }
     if rotation.phase == Phase::Retire {
-        let retired = blocks(&root(site, key_set.other())?, CERTIFICATE);
+        let retired = blocks(&root(site, side.other())?, CERTIFICATE);
         roots.retain(|root| !retired.contains(root));
     }
 
@@ -231,9 +229,9 @@ fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> 
 
 /// Finds the private key of this side's root. A copy of offline/ from before the rotation still has the old
 /// key as ca.key, so that file is tried too.
-fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteError> {
-    let root = root(site, key_set)?;
-    let file = root_key_file(key_set);
+fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> {
+    let root = root(site, side)?;
+    let file = root_key_file(side);
 
     for name in [file.as_str(), "offline/ca.key"] {
         if let Some(key) = site.files.get(name)?
@@ -243,24 +241,24 @@ fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteErro
         }
     }
 
-    let way_out = if key_set == KeySide::New {
+    let advice = if side == KeySide::New {
         ". If the key is lost, run `quartermaster rotate rollback`"
     } else {
         ""
     };
     Err(SiteError::Refused(format!(
-        "the private key of the {key_set} root CA is missing: copy {file} back into \
-         the site directory{way_out}"
+        "the private key of the {side} root CA is missing: copy {file} back into \
+         the site directory{advice}"
     )))
 }
 
 /// Makes this root the one that signs the site's own certificates.
-fn install_authority(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
-    let key = root_key(site, key_set)?;
-    let root = root(site, key_set)?;
+fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
+    let key = root_key(site, side)?;
+    let root = root(site, side)?;
 
-    site.files.public("offline/ca.pem", root);
-    site.files.secret("offline/ca.key", key);
+    site.files.put_public("offline/ca.pem", root);
+    site.files.put_secret("offline/ca.key", key);
     Ok(())
 }
 
@@ -291,8 +289,8 @@ pub(super) fn discard(site: &mut Site, rotation: &Rotation) -> Result<(), SiteEr
     }
 
     for name in signer_files(site).into_iter().chain(["token", "ca.pem"]) {
-        site.files.remove(&kept(KeySide::Old, name));
-        site.files.remove(&kept(KeySide::New, name));
+        site.files.remove(&saved_copy_name(KeySide::Old, name));
+        site.files.remove(&saved_copy_name(KeySide::New, name));
     }
     Ok(())
 }

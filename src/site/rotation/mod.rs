@@ -130,7 +130,7 @@ impl StoredState {
         }
         state.rotation = rotation.cloned();
 
-        site.files.secret(STATE_FILE, format!("{:#}\n", json!(state)));
+        site.files.put_secret(STATE_FILE, format!("{:#}\n", json!(state)));
         Ok(())
     }
 }
@@ -186,8 +186,7 @@ impl Rotation {
         Self { phase, left_behind, ..*self }.enter(site).map(Some)
     }
 
-    /// Turns the rotation round, and enters the phase from which the network can safely return to the old
-    /// key.
+    /// Reverses the rotation, and enters the phase from which the network can safely return to the old key.
     pub(crate) fn roll_back(&self, site: &mut Site) -> Result<Self, SiteError> {
         let phase = match (self.kind, self.phase) {
             (KeyKind::Signer, _) => Phase::Reissue,
