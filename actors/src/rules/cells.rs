@@ -6,8 +6,6 @@
 //!
 //! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false. `CellEquals` reads the cell
 //! as the type of the other side, so `row.port == 80` is true for the text `80` too.
-//!
-//! A `StepTemplate` is the syntax tree of a value with `${…}` expressions, in rules as in provider steps.
 
 use quartermaster_kit::provider::{Segment, Value};
 use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference, StepSpec, StepTemplate};
@@ -25,34 +23,31 @@ const NULL: StepTemplate = StepTemplate::Literal(Value::Null);
 
 impl Rule {
     /// Rewrites all expressions of this rule. Its conditions and the permissions of a token must be booleans.
-    pub(super) fn interpret_cells(&mut self) {
-        // The endings are `defer` and `shutdown`, which are conditions like `when`.
-        let endings = self.endings.iter_mut().map(|(_, template)| template);
-        for condition in self.when.iter_mut().chain(endings) {
-            interpret(condition);
-            read_as_flag(condition);
+    pub(super) fn rewrite_cell_expressions(&mut self) {
+        let defer_and_shutdown = self.defer_and_shutdown.iter_mut().map(|(_, template)| template);
+        for condition in self.when.iter_mut().chain(defer_and_shutdown) {
+            rewrite_cell_uses(condition);
+            convert_cell_to_boolean(condition);
         }
 
-        // What the rule inherits from the section `all`, and what it sets itself.
-        for reply in [&mut self.shared, &mut self.own] {
-            interpret(reply);
+        for reply in [&mut self.inherited_keys, &mut self.own_keys] {
+            rewrite_cell_uses(reply);
 
             let permissions = member(reply, "server_claims").and_then(|claims| member(claims, "permissions"));
             if let Some(StepTemplate::Object(permissions)) = permissions {
                 for permission in permissions.values_mut() {
-                    read_as_flag(permission);
+                    convert_cell_to_boolean(permission);
                 }
             }
         }
     }
 }
 
-/// Rewrites the expressions of a step in the same way.
 pub(crate) fn interpret_step(step: &mut StepSpec) {
-    interpret(&mut step.attrs);
+    rewrite_cell_uses(&mut step.attrs);
     if let Some(condition) = &mut step.when {
-        interpret(condition);
-        read_as_flag(condition);
+        rewrite_cell_uses(condition);
+        convert_cell_to_boolean(condition);
     }
 }
 
@@ -73,20 +68,20 @@ fn reads_cell(template: &StepTemplate) -> bool {
 }
 
 /// Rewrites the conditions and comparisons in an expression, the innermost first.
-fn interpret(template: &mut StepTemplate) {
+fn rewrite_cell_uses(template: &mut StepTemplate) {
     for part in template.parts_mut() {
-        interpret(part);
+        rewrite_cell_uses(part);
     }
 
     match template {
-        StepTemplate::Not(inner) => read_as_flag(inner),
+        StepTemplate::Not(inner) => convert_cell_to_boolean(inner),
         StepTemplate::Conditional(parts) => {
             let [condition, ..] = parts.as_mut();
-            read_as_flag(condition);
+            convert_cell_to_boolean(condition);
         }
         StepTemplate::Binary(BinaryOperator::And | BinaryOperator::Or, sides) => {
             for side in sides.as_mut_slice() {
-                read_as_flag(side);
+                convert_cell_to_boolean(side);
             }
         }
         StepTemplate::Binary(operator @ (BinaryOperator::Equal | BinaryOperator::NotEqual), sides) => {
@@ -106,8 +101,8 @@ fn interpret(template: &mut StepTemplate) {
     }
 }
 
-/// If the value of this expression may be a cell, makes it convert that cell to a boolean.
-fn read_as_flag(template: &mut StepTemplate) {
+/// Does nothing unless the value of this expression may be a cell.
+fn convert_cell_to_boolean(template: &mut StepTemplate) {
     // These expressions yield a cell, or a part or variant of it: `row.a`, `try(row.a, …)`, `… ? row.a : row.b`,
     // `lower(row.a)` and `split(…, row.a)[0]`.
     let passes_value_on = matches!(

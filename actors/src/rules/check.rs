@@ -3,11 +3,6 @@
 //! Each expression is evaluated with unknown values in place of `server`, `machine` and `row` (the server's row in
 //! the inventory), which reveals wrong names and types. An error rejects the file. Rules that are valid but risky get
 //! a warning, such as those that grant permissions by facts that a server can forge.
-//!
-//! The first rule whose `names` and `when` match applies. Its *endings*, `defer` and `shutdown`, may defer the server
-//! or shut it down. Otherwise the rule produces a configuration from its `own` keys and the `shared` ones of `all`.
-//!
-//! The root `fleet` has names that differ between deployments and broker networks, such as `fleet.collective`.
 
 use quartermaster_common::config::Faults;
 use quartermaster_common::config::setting::join;
@@ -19,13 +14,12 @@ use quartermaster_proto::helper::{HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 
 use super::cells::EMPTY_PAGE;
-use super::evaluate::{ending, refers_to};
+use super::evaluate::{stop_message, refers_to};
 use super::file::{Rule, RuleSet, report};
 use super::reply::{RulesSite, merge, normalize_reply};
 use super::{fleet, typos};
 
-/// The fields of `server`.
-pub(super) const SERVER: [&str; 7] =
+pub(super) const SERVER_FIELDS: [&str; 7] =
     ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
 /// The fields of `server` that a server chooses freely.
 const SELF_REPORTED: [&str; 3] = ["facts", "inventory", "version"];
@@ -37,7 +31,7 @@ const CLAIMS: [&str; 5] = ["exp", "collectives", "ou", "permissions", "pub_subje
 /// The keys of `server_claims.permissions`.
 const CLAIMED_PERMISSIONS: [&str; 4] = ["submission", "streams", "governor", "service_host"];
 /// Stands for a Rego policy whose text depends on the server.
-const OPEN_REGO: &str = "default allow := true";
+const PERMISSIVE_REGO: &str = "default allow := true";
 
 impl RuleSet {
     /// Adds the mistakes to `faults`. `steps` has the expressions of the provider steps, which may read `row` too.
@@ -84,8 +78,7 @@ impl RuleSet {
     /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend
     /// on the server are assumed to be valid.
     ///
-    /// `site` supplies the defaults: the default broker `network`, and in `brokers` the settings with which servers
-    /// find their brokers. A rule that can't be evaluated is left out; `RuleSet::check` reports such errors.
+    /// A rule that can't be evaluated is left out; `RuleSet::check` reports such errors.
     pub(super) fn known_replies(&self, site: &RulesSite) -> Vec<(String, HelperReply)> {
         let mut scope = self.unknown_scope(&mut Faults::default());
         self.set_fleet(&mut scope, &site.network);
@@ -94,28 +87,27 @@ impl RuleSet {
             let part = |part: &StepTemplate| {
                 Some(known_parts(&with_permissive_policies(part.evaluate(scope).ok()?)))
             };
-            part(&rule.shared).zip(part(&rule.own))
+            part(&rule.inherited_keys).zip(part(&rule.own_keys))
         };
 
         // A rule is evaluated twice: its brokers select the network, and the values of `fleet` depend on that
         // network.
         let reply = |rule: &Rule| {
-            let (shared, own) = known(rule, &scope)?;
-            let network = site.destination(&merge(shared, own));
+            let (inherited, own) = known(rule, &scope)?;
+            let network = site.network_for(&merge(inherited, own));
             let mut scope = scope.clone();
             self.set_fleet(&mut scope, network);
 
-            let (shared, own) = known(rule, &scope)?;
-            let written = merge(shared, own);
+            let (inherited, own) = known(rule, &scope)?;
+            let rule_output = merge(inherited, own);
             let brokers =
-                site.broker_defaults(&written).map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
+                site.broker_defaults(&rule_output).map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
             let defaults = Value::object([
                 ("configuration", brokers.collect()),
                 ("action_policies", RulesSite::default_policies(network)),
             ]);
-            // In `merge`, the second argument overrides the first.
-            let written = merge(defaults, written);
-            let mut reply = reply_of_outputs(&normalize_reply(&written)).ok()?;
+            let rule_output = merge(defaults, rule_output);
+            let mut reply = reply_of_outputs(&normalize_reply(&rule_output)).ok()?;
             if let Some(collective) = network.current().collectives.first() {
                 reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());
             }
@@ -128,8 +120,8 @@ impl RuleSet {
     /// because it must not see `row`.
     pub(super) fn unknown_scope(&self, faults: &mut Faults) -> Scope {
         let mut scope = Scope::default();
-        scope.roots.insert("server".to_owned(), PartialValue::Unknown(object(SERVER, &Type::Any)));
-        let machine = object(["key", "evidence", "labels"], &Type::Any);
+        scope.roots.insert("server".to_owned(), PartialValue::Unknown(object_type(SERVER_FIELDS, &Type::Any)));
+        let machine = object_type(["key", "evidence", "labels"], &Type::Any);
         scope.roots.insert("machine".to_owned(), PartialValue::Unknown(machine));
 
         if let Some(lookup) = &self.lookup {
@@ -140,16 +132,14 @@ impl RuleSet {
             typos::check_braces("lookup.key", &lookup.key, faults);
 
             let row = match lookup.columns() {
-                Some(columns) => object(columns.iter().map(String::as_str), &Type::String),
+                Some(columns) => object_type(columns.iter().map(String::as_str), &Type::String),
                 None => Type::Any,
             };
-            // A hidden root that is true if an HTTP inventory has answered with an empty list of matches. Comparisons
-            // such as `row == null` were rewritten to read it when the rules were parsed.
             scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
             scope.roots.insert("row".to_owned(), PartialValue::Unknown(row));
         }
 
-        let names = object(fleet::FIELDS, &Type::String);
+        let names = object_type(fleet::FIELDS, &Type::String);
         scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Unknown(names));
         scope
     }
@@ -166,12 +156,12 @@ impl RuleSet {
     /// server can influence which rule applies.
     fn grants_by_facts(&self, rule: &Rule, is_selected_by_facts: bool) -> bool {
         // Shared permissions are the same whichever rule the facts select.
-        let has_own_permissions = permissions_in(&rule.own).next().is_some();
+        let has_own_permissions = permissions_in(&rule.own_keys).next().is_some();
         if has_own_permissions && is_selected_by_facts {
             return true;
         }
 
-        let mut permissions = permissions_in(&rule.own).chain(permissions_in(&rule.shared));
+        let mut permissions = permissions_in(&rule.own_keys).chain(permissions_in(&rule.inherited_keys));
         permissions.any(|permission| self.depends_on_facts(permission))
     }
 
@@ -193,13 +183,13 @@ impl RuleSet {
         // `names` is `None` unless the inventory is a file whose keys are the names of servers.
         let Some(mut keys) = lookup.names().map(Iterator::peekable) else { return };
         let patterns: Vec<_> = self.rules.iter().flat_map(|rule| &rule.names).collect();
-        let is_named = |key: String| {
+        let matches_a_rule = |key: String| {
             Identity::parse(&key).is_ok_and(|name| patterns.iter().any(|pattern| name.matches(pattern)))
         };
 
         match keys.peek().map(|key| escape_bounded(key, 255)) {
             None => faults.warning("lookup.file", "the table has no rows", "add the servers"),
-            Some(example) if !patterns.is_empty() && !keys.any(is_named) => {
+            Some(example) if !patterns.is_empty() && !keys.any(matches_a_rule) => {
                 let what =
                     format!("no name in the inventory, such as {example:?}, matches the `names` of any rule");
                 faults.warning(
@@ -225,21 +215,19 @@ fn resembles_condition(message: &StepTemplate) -> bool {
 
             has_operator || starts_like_expression || is_negation
         }
-        StepTemplate::Text(parts) => !parts.iter().any(is_wording) || parts.iter().any(resembles_condition),
+        StepTemplate::Text(parts) => !parts.iter().any(is_nonblank_literal) || parts.iter().any(resembles_condition),
         _ => false,
     }
 }
 
-/// Whether this part of a text is written out, and more than white space.
-fn is_wording(part: &StepTemplate) -> bool {
+fn is_nonblank_literal(part: &StepTemplate) -> bool {
     matches!(part, StepTemplate::Literal(Value::String(text)) if !text.trim().is_empty())
 }
 
 impl Rule {
     /// False if it defers or shuts down every server that it matches.
     pub(super) fn may_configure(&self, scope: &Scope) -> bool {
-        // `ending` returns a message if the ending is known to apply.
-        !self.endings.iter().any(|(name, template)| matches!(ending(name, template, scope), Ok(Some(_))))
+        !self.defer_and_shutdown.iter().any(|(name, template)| matches!(stop_message(name, template, scope), Ok(Some(_))))
     }
 
     pub(super) fn allows_every_name(&self) -> bool {
@@ -266,9 +254,9 @@ impl Rule {
             report(&join(&self.key, "when"), errors, faults);
         }
 
-        for (name, template) in &self.endings {
+        for (name, template) in &self.defer_and_shutdown {
             let key = join(&self.key, name);
-            match ending(name, template, scope) {
+            match stop_message(name, template, scope) {
                 Err(errors) => report(&key, errors, faults),
                 Ok(Some(_)) if resembles_condition(template) => {
                     let what = "the value looks like a condition, but is treated as a message, so the rule always defers";
@@ -279,8 +267,8 @@ impl Rule {
             }
         }
 
-        check_reply("all", &self.shared, scope, faults);
-        check_reply(&self.key, &self.own, scope, faults);
+        check_reply("all", &self.inherited_keys, scope, faults);
+        check_reply(&self.key, &self.own_keys, scope, faults);
     }
 }
 
@@ -292,11 +280,10 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
         Ok(value) => normalize_reply(&known_parts(&value)),
         Err(errors) => return report(key, errors, faults),
     };
-    // `reply_of_outputs` parses the value as a helper's response.
     if value.as_object().is_some()
         && let Err(error) = reply_of_outputs(&value)
     {
-        refuse_once(key, error.to_string(), "see docs/helpers.md#response", faults);
+        error_once(key, error.to_string(), "see docs/helpers.md#response", faults);
     }
 
     check_members(key, reply, &["server_claims"], &CLAIMS, faults);
@@ -305,37 +292,36 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
 
 /// Rejects the fields of the mapping at `path` that are not among `known`.
 fn check_members(key: &str, reply: &StepTemplate, path: &[&str], known: &[&str], faults: &mut Faults) {
-    let Some(StepTemplate::Object(members)) = part(reply, path) else { return };
+    let Some(StepTemplate::Object(members)) = part_at(reply, path) else { return };
 
     for name in members.keys().filter(|name| !known.contains(&name.as_str())) {
         let help = match near(name, known.iter().copied()) {
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("known: {}", known.join(", ")),
         };
-        refuse_once(&format!("{key}.{}.{name}", path.join(".")), "unknown key".to_owned(), &help, faults);
+        error_once(&format!("{key}.{}.{name}", path.join(".")), "unknown key".to_owned(), &help, faults);
     }
 }
 
 /// The section `all` is checked with every rule, but each of its errors should be shown once.
-fn refuse_once(key: &str, what: String, help: &str, faults: &mut Faults) {
+fn error_once(key: &str, what: String, help: &str, faults: &mut Faults) {
     if !faults.errors().any(|known| known.key.as_deref() == Some(key)) {
         faults.error(key, what, help);
     }
 }
 
 fn permissions_in(reply: &StepTemplate) -> impl Iterator<Item = &StepTemplate> {
-    PERMISSIONS.into_iter().filter_map(move |path| part(reply, path))
+    PERMISSIONS.into_iter().filter_map(move |path| part_at(reply, path))
 }
 
-/// The type of an object whose fields all have the type `ty`.
-fn object<'a>(names: impl IntoIterator<Item = &'a str>, ty: &Type) -> Type {
+fn object_type<'a>(names: impl IntoIterator<Item = &'a str>, ty: &Type) -> Type {
     Type::Object(
         names.into_iter().map(|name| (name.to_owned(), Field { ty: ty.clone(), optional: false })).collect(),
     )
 }
 
 /// The part of a template at this path, or the expression that contains it.
-fn part<'t>(template: &'t StepTemplate, path: &[&str]) -> Option<&'t StepTemplate> {
+fn part_at<'t>(template: &'t StepTemplate, path: &[&str]) -> Option<&'t StepTemplate> {
     path.iter().try_fold(template, |at, name| match at {
         StepTemplate::Object(members) => members.get(*name),
         StepTemplate::Literal(_) => None,
@@ -359,7 +345,7 @@ fn uses_facts(template: &StepTemplate) -> bool {
 pub(super) fn with_permissive_policies(mut reply: PartialValue) -> PartialValue {
     let PartialValue::Object(members) = &mut reply else { return reply };
 
-    for (key, open) in [("action_policies", "policy default allow"), ("opa_policies", OPEN_REGO)] {
+    for (key, open) in [("action_policies", "policy default allow"), ("opa_policies", PERMISSIVE_REGO)] {
         if let Some(PartialValue::Object(policies)) = members.get_mut(key) {
             for policy in policies.values_mut().filter(|policy| policy.known().is_none()) {
                 *policy = PartialValue::Known(open.into());
@@ -367,7 +353,7 @@ pub(super) fn with_permissive_policies(mut reply: PartialValue) -> PartialValue 
         }
     }
     if let Some(policies @ PartialValue::Unknown(_)) = members.get_mut("opa_policies") {
-        *policies = PartialValue::Known(Value::object([("default.rego", OPEN_REGO.into())]));
+        *policies = PartialValue::Known(Value::object([("default.rego", PERMISSIVE_REGO.into())]));
     }
     reply
 }

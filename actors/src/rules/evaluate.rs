@@ -1,14 +1,13 @@
 //! Finds the first rule that matches a server, and evaluates it. `Rules` and `PinnedRules` both do that here.
 //!
 //! Rules are the built-in alternative to a helper, so they take a helper's input and produce a helper's response. A
-//! rule matches by `names` and `when`, and a server that no rule matches is deferred. Unless the rule has an *ending*
-//! (`defer` or `shutdown`) that applies, the response has three layers: the deployment's defaults, the section `all`,
-//! and the rule's own keys on top.
+//! rule matches by `names` and `when`, and a server that no rule matches is deferred. Unless its `defer` or `shutdown`
+//! applies, the response has three layers: the deployment's defaults, the section `all`, and the rule's own keys on
+//! top.
 //!
 //! Expressions can read the variables, or *roots*, `server` (what it reports), `machine` (what was verified about it),
 //! `row` (its entry in the inventory) and `fleet` (the collective and the caller IDs of its broker network). A `Scope`
-//! holds their values. The expression language is that of provider steps, where a value may not be known yet
-//! (`PartialValue`, or `None` from `condition`). Here, all values are known.
+//! holds their values. All of these values are known here, unlike in the checks of the rules file.
 
 use std::fmt;
 
@@ -63,7 +62,6 @@ impl RuleSet {
         self.first_match_among(&self.rules, input, site, tried_rules).await
     }
 
-    /// Like `first_match`, but only tries these `rules`.
     pub(super) async fn first_match_among(
         &self,
         rules: &[Rule],
@@ -88,7 +86,6 @@ impl RuleSet {
             let needs_row = !scope.roots.contains_key("row")
                 && rule.templates().any(|template| refers_to(template, "row"));
             if needs_row && let Some(lookup) = &self.lookup {
-                // The lookup adds `row`, which is null for a server that the inventory doesn't list.
                 let found = lookup.roots(&scope).await?;
                 scope.roots.extend(found.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
             }
@@ -103,12 +100,12 @@ impl RuleSet {
             if let Some(network) = rule.destination_network(&scope, site) {
                 self.set_fleet(&mut scope, network);
             }
-            let value = rule.value(&scope, |written| site.defaults(input, written))?;
-            return Ok(reply(&rule.title, value)?);
+            let value = rule.reply_value(&scope, |rule_output| site.defaults(input, rule_output))?;
+            return Ok(parse_reply(&rule.title, value)?);
         }
 
         let deferral = Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]);
-        Ok(reply("no rule", deferral)?)
+        Ok(parse_reply("no rule", deferral)?)
     }
 
     /// Gives `fleet` the values of this network, if a rule reads it.
@@ -121,7 +118,7 @@ impl RuleSet {
 
     fn scope(&self, input: &HelperInput) -> Result<Scope, RulesError> {
         Ok(Scope::known(Members::from([
-            ("server".to_owned(), self.server(input)?),
+            ("server".to_owned(), self.server_variable(input)?),
             ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
         ])))
     }
@@ -138,7 +135,7 @@ impl RuleSet {
 
     /// The value of `server`, as far as the rules read it. `input.inventory` is the reply to Choria's action
     /// `inventory`, which has the facts.
-    fn server(&self, input: &HelperInput) -> Result<Value, RulesError> {
+    fn server_variable(&self, input: &HelperInput) -> Result<Value, RulesError> {
         let paths = self
             .templates()
             .flat_map(StepTemplate::references)
@@ -147,8 +144,8 @@ impl RuleSet {
     }
 }
 
-/// Parses the value as a helper's response. `place` names the rule in an error.
-fn reply(place: &str, value: Value) -> Result<RulesReply, RulesError> {
+/// `place` names the rule in an error.
+fn parse_reply(place: &str, value: Value) -> Result<RulesReply, RulesError> {
     let reply =
         reply_of_outputs(&value).map_err(|source| RulesError::Reply { place: place.to_owned(), source })?;
     Ok(RulesReply { reply, value })
@@ -164,7 +161,7 @@ impl Rule {
     fn when_holds(&self, scope: &Scope) -> Result<bool, RulesError> {
         let Some(when) = &self.when else { return Ok(true) };
 
-        let holds = when.condition(scope).map_err(|errors| self.failed("`when`: ", &errors, scope))?;
+        let holds = when.condition(scope).map_err(|errors| self.expression_error("`when`: ", &errors, scope))?;
         Ok(holds == Some(true))
     }
 
@@ -176,51 +173,49 @@ impl Rule {
 
         // An error is reported when the rule is evaluated for its result.
         let part = |template| self.evaluate(template, "", scope).ok();
-        Some(site.destination(&merge(part(&self.shared)?, part(&self.own)?)))
+        Some(site.network_for(&merge(part(&self.inherited_keys)?, part(&self.own_keys)?)))
     }
 
     /// The response of this rule for a server that it matches.
     ///
     /// `defaults` builds the lowest layer. It receives the two upper layers, because their brokers select the network
     /// whose defaults apply.
-    fn value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
-        // After an ending, the rest of the reply isn't needed, and may refer to a row that is missing.
-        if let Some(reply) = self.ending_reply(scope)? {
+    fn reply_value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
+        // After `defer` or `shutdown`, the rest of the reply isn't needed, and may refer to a row that is missing.
+        if let Some(reply) = self.defer_or_shutdown_reply(scope)? {
             return Ok(reply);
         }
 
-        let shared = self.evaluate(&self.shared, "`all`: ", scope)?;
-        let own = self.evaluate(&self.own, "", scope)?;
-        let written = merge(shared, own);
+        let inherited = self.evaluate(&self.inherited_keys, "`all`: ", scope)?;
+        let own = self.evaluate(&self.own_keys, "", scope)?;
+        let rule_output = merge(inherited, own);
 
         // Refuse inserted values that would become syntax, such as a comma that adds an item to a list.
-        for (part, template) in [("`all`: ", &self.shared), ("", &self.own)] {
+        for (part, template) in [("`all`: ", &self.inherited_keys), ("", &self.own_keys)] {
             super::inserted::check(template, scope).map_err(|error| RulesError::Expression {
                 place: self.title.clone(),
                 problem: format!("{part}{error}"),
             })?;
         }
 
-        // `normalize_reply` removes nulls, and turns the values that a helper would write as text into text.
-        Ok(normalize_reply(&merge(defaults(&written), written)))
+        Ok(normalize_reply(&merge(defaults(&rule_output), rule_output)))
     }
 
-    /// The reply that defers the server or shuts it down, if one of these applies.
-    fn ending_reply(&self, scope: &Scope) -> Result<Option<Value>, RulesError> {
-        for (name, template) in &self.endings {
-            let found = ending(name, template, scope)
-                .map_err(|errors| self.failed(&format!("`{name}`: "), &errors, scope))?;
+    fn defer_or_shutdown_reply(&self, scope: &Scope) -> Result<Option<Value>, RulesError> {
+        for (name, template) in &self.defer_and_shutdown {
+            let found = stop_message(name, template, scope)
+                .map_err(|errors| self.expression_error(&format!("`{name}`: "), &errors, scope))?;
             let Some(mut message) = found else { continue };
 
-            // An ending that is only a condition takes the rule's `msg`, or else names the rule.
+            // A plain condition has no message, so use the rule's `msg`, or else name the rule.
             if message.is_empty()
-                && let StepTemplate::Object(own) = &self.own
+                && let StepTemplate::Object(own) = &self.own_keys
             {
-                let written = match own.get("msg") {
+                let msg_value = match own.get("msg") {
                     Some(msg) => self.evaluate(msg, "`msg`: ", scope)?,
                     None => Value::Null,
                 };
-                message = written.as_str().map_or_else(|| format!("by {}", self.title), str::to_owned);
+                message = msg_value.as_str().map_or_else(|| format!("by {}", self.title), str::to_owned);
             }
             return Ok(Some(Value::object([(*name, true.into()), ("msg", message.into())])));
         }
@@ -230,12 +225,12 @@ impl Rule {
     fn evaluate(&self, template: &StepTemplate, part: &str, scope: &Scope) -> Result<Value, RulesError> {
         match template.evaluate(scope) {
             Ok(value) => Ok(value.known().cloned().unwrap_or_default()),
-            Err(errors) => Err(self.failed(part, &errors, scope)),
+            Err(errors) => Err(self.expression_error(part, &errors, scope)),
         }
     }
 
     /// Builds the error for an expression, with a hint if a value was missing. `part` begins the message.
-    pub(super) fn failed(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
+    pub(super) fn expression_error(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
         let problem = ValidationError::join(errors);
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
 
@@ -254,18 +249,18 @@ impl Rule {
     }
 }
 
-/// If the ending `name`, which is `defer` or `shutdown`, applies, returns its message. The message is empty if the
-/// ending is a condition.
+/// Returns the message if the key `name`, which is `defer` or `shutdown`, is known to apply. The message is empty if
+/// the key is a condition.
 ///
 /// `defer` can also be a message, as in `defer: not in the inventory`, and then always applies. `shutdown` must be a
 /// condition, so that neither a mistyped condition nor the word `no` from an inventory shuts a server down.
-pub(super) fn ending(
+pub(super) fn stop_message(
     name: &str,
     template: &StepTemplate,
     scope: &Scope,
 ) -> Result<Option<String>, Vec<ValidationError>> {
     let condition = template.condition(scope).map(|applies| (applies == Some(true)).then(String::new));
-    // `Text` is a string with `${…}` in it. A plain string is only a message if it is no valid condition.
+    // A plain string is only a message if it is no valid condition.
     let is_message = match template {
         StepTemplate::Text(_) => true,
         StepTemplate::Literal(text) => text.as_str().is_some() && condition.is_err(),

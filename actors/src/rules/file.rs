@@ -51,12 +51,12 @@ pub(super) struct Rule {
     pub names: Vec<String>,
     /// A condition that a server must meet besides its name.
     pub when: Option<StepTemplate>,
-    /// `defer` and `shutdown`, as far as they are set.
-    pub endings: Vec<(&'static str, StepTemplate)>,
+    /// Has only those of the two keys that the rule sets.
+    pub defer_and_shutdown: Vec<(&'static str, StepTemplate)>,
     /// The parts of the section `all` that this rule doesn't replace.
-    pub shared: StepTemplate,
+    pub inherited_keys: StepTemplate,
     /// The keys of the reply that this rule sets itself.
-    pub own: StepTemplate,
+    pub own_keys: StepTemplate,
 }
 
 /// A rule as it is written.
@@ -64,7 +64,7 @@ struct RuleKeys {
     key: String,
     names: Option<Vec<String>>,
     when: Option<Value>,
-    endings: Vec<(&'static str, Value)>,
+    defer_and_shutdown: Vec<(&'static str, Value)>,
     reply: ReplyKeys,
 }
 
@@ -113,13 +113,13 @@ impl SettingType for RuleKeys {
         let mut map = Map::open(key, node, faults)?;
         let names = map.read("names");
         let when = map.read("when");
-        let endings =
+        let defer_and_shutdown =
             HelperReply::ENDING_KEYS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
         // The keys of the reply stand in the same map, not below a key of their own.
         let reply = map.read("").unwrap_or_default();
         map.close();
 
-        Some(Self { key: key.to_owned(), names, when, endings, reply })
+        Some(Self { key: key.to_owned(), names, when, defer_and_shutdown, reply })
     }
 
     fn show(&self) -> Json {
@@ -128,8 +128,7 @@ impl SettingType for RuleKeys {
 }
 
 impl RuleSet {
-    /// Reads and checks the rules file and its inventory. `sources` has what else the rules depend on: an inventory
-    /// from the command line, the expressions of the provider steps, and the list of admins.
+    /// Reads and checks the rules file and its inventory.
     ///
     /// Returns no rules if there are errors. The files that were read are returned in any case, so that the caller
     /// notices when they are corrected.
@@ -141,37 +140,37 @@ impl RuleSet {
         let mut faults = Faults::of(schema, path, Path::new(""));
         // Unknown, repeated and differently capitalized keys are errors instead of warnings.
         faults.strict = true;
-        let mut seen = TrackedFiles::default();
-        seen.add(path);
+        let mut tracked_files = TrackedFiles::default();
+        tracked_files.add(path);
 
-        let set = Self::parse(path, sources, &mut faults, &mut seen);
+        let set = Self::parse(path, sources, &mut faults, &mut tracked_files);
         if let Some(set) = &set {
             set.check(&sources.steps, &mut faults);
         }
         faults.sort();
 
         let set = if faults.may_start() { set } else { None };
-        (set, faults, seen)
+        (set, faults, tracked_files)
     }
 
     fn parse(
         path: &Path,
         sources: &RulesSources,
         faults: &mut Faults,
-        seen: &mut TrackedFiles,
+        tracked_files: &mut TrackedFiles,
     ) -> Option<Self> {
         let RulesSources { table, steps, .. } = sources;
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
-        prepare(&mut root, &text, path, faults);
+        check_keys_and_preserve_text(&mut root, &text, path, faults);
 
         let mut map = Map::open("", root, faults)?;
         let mut lookup: Option<LookupKeys> = map.read("lookup");
         let all: ReplyKeys = map.read("all").unwrap_or_default();
-        let written: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
+        let rule_keys: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
         map.close();
 
-        if written.is_empty() && faults.may_start() {
+        if rule_keys.is_empty() && faults.may_start() {
             faults.error(
                 "rules",
                 "there are no rules",
@@ -190,8 +189,6 @@ impl RuleSet {
             table.clone_into(file);
         }
 
-        // Expressions can read what the `server` reports, the verified host key and the labels of its `machine`, and
-        // its `row` in the inventory. `fleet` has names that differ between deployments, such as the collective.
         // Without a lookup, `row` is an unknown name.
         let roots: &[&str] = if lookup.is_some() {
             &["server", "machine", fleet::ROOT, "row"]
@@ -201,24 +198,23 @@ impl RuleSet {
         let all = template("all", &all.0.into(), roots, faults);
 
         let mut rules = Vec::new();
-        for (keys, number) in written.into_iter().zip(1..) {
+        for (keys, number) in rule_keys.into_iter().zip(1..) {
             let mut rule = keys.parse(number, &all, roots, faults);
             // Make conditions read the inventory's values by their meaning, such as the text `yes` as true.
-            rule.interpret_cells();
+            rule.rewrite_cell_expressions();
             rules.push(rule);
         }
 
         // While the inventory is read, the audit tries the rules' conditions on its values, and warns of those that
         // they may misread.
         let mut audit = CellAudit::of(rules.iter().flat_map(Rule::templates).chain(steps));
-        for reply in rules.iter().flat_map(|rule| [&rule.shared, &rule.own]) {
+        for reply in rules.iter().flat_map(|rule| [&rule.inherited_keys, &rule.own_keys]) {
             audit.check_insertions(reply);
         }
 
         let directory = path.parent().unwrap_or(path);
         let lookup = match lookup {
-            // `skips_secrets`: the rules are only being checked, so an HTTP inventory's credentials need not exist.
-            Some(keys) => Some(keys.open(directory, audit, sources.skips_secrets, faults, seen)?),
+            Some(keys) => Some(keys.open(directory, audit, sources.skips_secrets, faults, tracked_files)?),
             None if steps.iter().any(|template| refers_to(template, "row")) => {
                 return faults.reject(
                     "lookup",
@@ -231,7 +227,7 @@ impl RuleSet {
 
         // The caller IDs of the admins are a part of the digest, so that a change of them is rolled out like a change
         // of the rules.
-        let admins = fleet::read_admins(&rules, sources.admins.as_ref(), faults, seen);
+        let admins = fleet::read_admins(&rules, sources.admins.as_ref(), faults, tracked_files);
         let mut hash = Context::new(&SHA256);
         hash.update(text.as_bytes());
         hash.update(admins.as_deref().unwrap_or_default().as_bytes());
@@ -244,31 +240,31 @@ impl RuleSet {
 
 impl RuleKeys {
     fn parse(self, number: usize, all: &StepTemplate, roots: &[&str], faults: &mut Faults) -> Rule {
-        let Self { key, names, when, endings, reply } = self;
+        let Self { key, names, when, defer_and_shutdown, reply } = self;
         let line = faults.place(&key).map_or(0, |(_, place)| place.line);
-        let own = template(&key, &reply.0.into(), roots, faults);
+        let own_keys = template(&key, &reply.0.into(), roots, faults);
 
         let mut part = |name: &str, value: &Value| template(&join(&key, name), value, roots, faults);
         Rule {
             title: format!("rule {number} (line {line})"),
             names: names.unwrap_or_default(),
             when: when.map(|when| part("when", &when)),
-            endings: endings.iter().map(|(name, value)| (*name, part(name, value))).collect(),
-            shared: without_overridden(all, &own).unwrap_or(StepTemplate::Literal(Value::Null)),
-            own,
+            defer_and_shutdown: defer_and_shutdown.iter().map(|(name, value)| (*name, part(name, value))).collect(),
+            inherited_keys: without_overridden(all, &own_keys).unwrap_or(StepTemplate::Literal(Value::Null)),
+            own_keys,
             key,
         }
     }
 }
 
 impl Rule {
-    /// `when`, `defer` and `shutdown`, as far as they are set.
+    /// Those of `when`, `defer` and `shutdown` that the rule sets.
     pub(super) fn conditions(&self) -> impl Iterator<Item = &StepTemplate> {
-        self.when.iter().chain(self.endings.iter().map(|(_, template)| template))
+        self.when.iter().chain(self.defer_and_shutdown.iter().map(|(_, template)| template))
     }
 
     pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
-        self.conditions().chain([&self.shared, &self.own])
+        self.conditions().chain([&self.inherited_keys, &self.own_keys])
     }
 }
 
@@ -316,12 +312,12 @@ pub(super) fn report(key: &str, errors: Vec<ValidationError>, faults: &mut Fault
     }
 }
 
-/// Keeps texts as they are written, and reports repeated and empty keys at any depth.
-fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
+/// Reports repeated and empty keys at any depth.
+fn check_keys_and_preserve_text(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
     match &mut node.value {
         YamlValue::List(items) => {
             for item in items {
-                prepare(item, text, file, faults);
+                check_keys_and_preserve_text(item, text, file, faults);
             }
         }
         YamlValue::Map(entries) => {
@@ -348,7 +344,7 @@ fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
                     // Values that YAML would change, such as `1.10`, `0640` and `no`, become text.
                     node.keep_as_written(text);
                 }
-                prepare(node, text, file, faults);
+                check_keys_and_preserve_text(node, text, file, faults);
             }
         }
         _ => {}

@@ -1,6 +1,5 @@
 //! The value `fleet`, with which rules refer to names that differ between deployments, so that one rules file can be
-//! used in all of them. `evaluate.rs` adds it to the scope of expressions. The value has three text fields, and is
-//! unrelated to the module `scheduler`.
+//! used in all of them. `evaluate.rs` adds it to the scope of expressions.
 //!
 //! `fleet.collective` and `fleet.callers` are those of the network to which a rule sends the server. `fleet.admins`
 //! is read together with the rules, so a change of the admins is handled like a change of the rules.
@@ -42,17 +41,15 @@ fn refers_to_admins(template: &StepTemplate) -> bool {
 
 /// The value of `fleet.admins`: the admins' caller IDs, separated by spaces. Returns `None` if no rule needs it, or
 /// after adding an error to `faults`.
-///
-/// The file is added to `seen`, the files whose change makes the rules reload.
 pub(super) fn read_admins(
     rules: &[Rule],
     list: Option<&AdminList>,
     faults: &mut Faults,
-    seen: &mut TrackedFiles,
+    tracked_files: &mut TrackedFiles,
 ) -> Option<String> {
     let rule = rules.iter().find(|rule| rule.templates().any(refers_to_admins))?;
-    // Where in the rules file an error is reported. `shared` is what each rule inherits from the section `all`.
-    let key = if refers_to_admins(&rule.shared) { "all" } else { &rule.key };
+    // Where in the rules file an error is reported.
+    let key = if refers_to_admins(&rule.inherited_keys) { "all" } else { &rule.key };
 
     let Some(list) = list else {
         return faults.reject(
@@ -62,7 +59,7 @@ pub(super) fn read_admins(
         );
     };
 
-    seen.add(&list.path);
+    tracked_files.add(&list.path);
     let problem = match (list.read)(&list.path) {
         Ok(admins) if admins.is_empty() => format!("{} lists no admin", list.path.display()),
         Ok(admins) => return Some(admins.join(" ")),
@@ -80,10 +77,9 @@ pub(super) fn value(network: &KnownNetwork, admins: Option<&str>) -> Value {
     let default = if matches!(current.trust, NetworkTrust::Issuer { .. }) { "choria" } else { "mcollective" };
     let collective = current.collectives.first().map_or(default, String::as_str);
 
-    with_names(collective, admins.unwrap_or_default(), &network.callers().join(" "))
+    value_with_fields(collective, admins.unwrap_or_default(), &network.callers().join(" "))
 }
 
-/// The value of `fleet` with these fields.
-pub(super) fn with_names(collective: &str, admins: &str, callers: &str) -> Value {
+pub(super) fn value_with_fields(collective: &str, admins: &str, callers: &str) -> Value {
     Value::object([("collective", collective.into()), ("admins", admins.into()), ("callers", callers.into())])
 }

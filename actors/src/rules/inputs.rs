@@ -35,7 +35,7 @@ pub(crate) fn comes_with_facts(reference: &StepReference) -> bool {
 impl Rules {
     /// The references of the lookup key, and of the rules that may be tried for this server.
     pub(crate) fn references(&self, name: &Identity) -> Vec<StepReference> {
-        let set = self.in_use();
+        let set = self.active_set();
         let mut templates: Vec<_> = set.lookup.iter().map(|lookup| &lookup.key).collect();
 
         for rule in set.rules.iter().filter(|rule| rule.allows_name(Some(name))) {
@@ -53,8 +53,8 @@ impl Rules {
     /// An attempt that could not get the facts asks this when it considers a rollback. If the result is true, the rules
     /// accept the server whatever its facts are.
     pub(crate) async fn accept_without_facts(&self, input: &HelperInput) -> bool {
-        self.refresh().await;
-        let set = self.in_use();
+        self.reload_if_changed().await;
+        let set = self.active_set();
         let name = Identity::parse(&input.identity).ok();
 
         let needs_facts = |rule: &Rule| rule.allows_name(name.as_ref()) && set.needs_facts(rule);

@@ -54,7 +54,7 @@ use crate::vault::Stamp;
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// A changed file is only read after it has stayed the same for this long, so that half of a table is not
 /// taken for all of it.
-const SETTLING: Duration = Duration::from_millis(250);
+const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 /// Why the rules produced no response for a server. No message contains values, which may be secret.
 #[derive(Debug, thiserror::Error)]
@@ -95,8 +95,7 @@ impl TrackedFiles {
         self.0.push((path.to_owned(), std::fs::metadata(path).ok().as_ref().map(Stamp::of)));
     }
 
-    /// The same files with their present metadata.
-    fn now(&self) -> Self {
+    fn with_current_metadata(&self) -> Self {
         let mut now = Self::default();
         for (path, _) in &self.0 {
             now.add(path);
@@ -135,7 +134,7 @@ pub struct Rules {
     reload_count: AtomicU64,
     current: RwLock<ActiveRules>,
     /// The files as they were last read. Locked during a reload.
-    seen: Mutex<TrackedFiles>,
+    tracked_files: Mutex<TrackedFiles>,
 }
 
 impl Rules {
@@ -170,14 +169,14 @@ impl Rules {
     }
 
     fn read(path: &Path, sources: RulesSources, site: RulesSite) -> (Option<Self>, Faults) {
-        let (set, faults, seen) = RuleSet::read(path, &sources);
+        let (set, faults, tracked_files) = RuleSet::read(path, &sources);
         let rules = set.map(|set| Self {
             path: path.to_owned(),
             sources: Arc::new(sources),
             site,
             reload_count: AtomicU64::new(0),
             current: RwLock::new(ActiveRules { set: Arc::new(set), reload_error: None }),
-            seen: Mutex::new(seen),
+            tracked_files: Mutex::new(tracked_files),
         });
         (rules, faults)
     }
@@ -192,10 +191,10 @@ impl Rules {
 
     /// Like `decide`, for an input that is already parsed. Changed files are reloaded first.
     pub(crate) async fn decide_on(&self, input: &HelperInput) -> RulesDecision {
-        self.refresh().await;
+        self.reload_if_changed().await;
 
         let mut tried_rules = Vec::new();
-        let reply = self.in_use().first_match(input, &self.site, &mut tried_rules).await;
+        let reply = self.active_set().first_match(input, &self.site, &mut tried_rules).await;
         RulesDecision { tried_rules, reply: reply.map_err(|failure| failure.error) }
     }
 
@@ -207,23 +206,23 @@ impl Rules {
     /// Looks a server up in the inventory, and returns the top-level variables, such as `row`, that this adds for its
     /// provider steps.
     pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
-        self.in_use().row_roots(input).await.map_err(|failure| failure.error)
+        self.active_set().row_roots(input).await.map_err(|failure| failure.error)
     }
 
     /// The present version of the rules, which later changes of the files don't affect.
     pub(crate) async fn pin(&self) -> PinnedRules<'_> {
-        self.refresh().await;
-        PinnedRules::new(self.in_use(), &self.site)
+        self.reload_if_changed().await;
+        PinnedRules::new(self.active_set(), &self.site)
     }
 
     /// The number of successful reloads, which changes whenever the rules or their table do.
     pub(crate) async fn reload_count(&self) -> u64 {
-        self.refresh().await;
+        self.reload_if_changed().await;
         self.reload_count.load(Ordering::SeqCst)
     }
 
     pub(crate) fn looks_up_over_http(&self) -> bool {
-        self.in_use().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
+        self.active_set().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
     /// The SHA-256 of the rules in use, and of `fleet.admins` if they read it.
@@ -231,12 +230,12 @@ impl Rules {
     /// It is a part of the revision, so a new digest starts a canary rollout. A new row in the inventory should not
     /// cause that, so the table is left out.
     pub fn digest(&self) -> Vec<u8> {
-        self.in_use().digest.clone()
+        self.active_set().digest.clone()
     }
 
     /// Whether the rules in use refer to `machine`: a server's verified host key and its labels.
     pub(crate) fn read_machine(&self) -> bool {
-        self.in_use().templates().any(|template| evaluate::refers_to(template, "machine"))
+        self.active_set().templates().any(|template| evaluate::refers_to(template, "machine"))
     }
 
     /// What `quartermaster status` should say about the rules or their table.
@@ -248,15 +247,15 @@ impl Rules {
     /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend on
     /// the server are assumed to be valid.
     pub fn known_replies(&self) -> Vec<(String, HelperReply)> {
-        self.in_use().known_replies(&self.site)
+        self.active_set().known_replies(&self.site)
     }
 
     /// Why the rules in use are not those in the files. `None` if they are.
     pub(crate) async fn unapplied(&self) -> Option<String> {
-        self.refresh().await;
+        self.reload_if_changed().await;
 
-        let seen = self.seen.lock().await;
-        if seen.now() != *seen {
+        let tracked_files = self.tracked_files.lock().await;
+        if tracked_files.with_current_metadata() != *tracked_files {
             return Some(format!("{} or its inventory file is still being written", self.path.display()));
         }
         self.current.read().reload_error.clone()
@@ -266,40 +265,38 @@ impl Rules {
     pub(crate) async fn watch(self: Arc<Self>) {
         loop {
             sleep(WATCH_EVERY).await;
-            self.refresh().await;
+            self.reload_if_changed().await;
         }
     }
 
-    fn in_use(&self) -> Arc<RuleSet> {
+    fn active_set(&self) -> Arc<RuleSet> {
         Arc::clone(&self.current.read().set)
     }
 
-    /// Reads the files again if their metadata has changed.
-    ///
-    /// If a file changes again during `SETTLING` or while it is read, this returns without updating `seen`, so the next
-    /// call starts over. A version with errors does update `seen`, and so is only read and reported once.
-    async fn refresh(&self) {
-        let mut seen = self.seen.lock().await;
-        let changed = seen.now();
-        if changed == *seen {
+    /// If a file changes again during `SETTLE_TIME` or while it is read, this returns without updating `tracked_files`, so the next
+    /// call starts over. A version with errors does update `tracked_files`, and so is only read and reported once.
+    async fn reload_if_changed(&self) {
+        let mut tracked_files = self.tracked_files.lock().await;
+        let changed = tracked_files.with_current_metadata();
+        if changed == *tracked_files {
             return;
         }
 
-        sleep(SETTLING).await;
-        if seen.now() != changed {
+        sleep(SETTLE_TIME).await;
+        if tracked_files.with_current_metadata() != changed {
             return;
         }
 
         let path = self.path.clone();
         let sources = Arc::clone(&self.sources);
         let reading = spawn_blocking(move || RuleSet::read(&path, &sources));
-        let Ok((set, faults, read)) = reading.await else { return };
+        let Ok((set, faults, read_files)) = reading.await else { return };
         // A file has changed while it was being read.
-        if read.now() != read {
+        if read_files.with_current_metadata() != read_files {
             return;
         }
 
-        *seen = read;
+        *tracked_files = read_files;
         self.activate(set, &faults);
     }
 

@@ -17,7 +17,6 @@ use super::{RulesFailure, RulesSite, needs_inventory_rpc};
 
 pub(crate) struct PinnedRules<'a> {
     set: Arc<RuleSet>,
-    /// What the rules' default response needs to know about the deployment.
     site: &'a RulesSite,
     /// Whether the rules refer to `machine`: a server's verified host key, and the labels that an operator gave it.
     pub reads_machine: bool,
@@ -60,8 +59,7 @@ impl<'a> PinnedRules<'a> {
             if rule.templates().any(reads) {
                 return true;
             }
-            // The rule's name patterns allow this server, and it has no `when` condition. So it matches for certain,
-            // and no later rule is tried.
+            // This rule matches for certain, so no later one is tried.
             if rule.when.is_none() {
                 break;
             }
@@ -74,7 +72,7 @@ impl<'a> PinnedRules<'a> {
         self.set.row_roots(input).await
     }
 
-    /// The response of the first rule that matches. The list that explains each rule's result is discarded.
+    /// The response of the first rule that matches.
     pub(crate) async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesFailure> {
         Ok(self.set.first_match(input, self.site, &mut Vec::new()).await?.reply)
     }

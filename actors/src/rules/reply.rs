@@ -30,29 +30,27 @@ pub struct RulesSite {
 }
 
 impl RulesSite {
-    /// The network to which a rule sends the server. `written` is the rule's evaluated output, without defaults, and
-    /// `BROKERS` is the setting in it that lists the brokers.
-    pub(super) fn destination(&self, written: &Value) -> &KnownNetwork {
-        let brokers = setting(written, BROKERS);
+    /// The network that lists one of the brokers in the rule's output, or else the default network.
+    pub(super) fn network_for(&self, rule_output: &Value) -> &KnownNetwork {
+        let brokers = choria_setting(rule_output, BROKERS);
         // With a single network there is nothing to choose, so the brokers are ignored.
         let mut brokers =
             brokers.filter(|_| self.network.directory().has_several()).cloned().unwrap_or_default();
         to_text(&mut brokers);
-        // The network that lists one of these brokers, or else the default one.
         self.network.of_brokers(brokers.as_str())
     }
 
     /// The default settings with which the server finds its brokers. SRV lookups are not turned off for a rule that
     /// sets their domain, or that removes the list of brokers.
-    pub(super) fn broker_defaults(&self, written: &Value) -> impl Iterator<Item = &(&'static str, String)> {
-        let needs_srv = setting(written, SRV_DOMAIN).is_some_and(|domain| !domain.is_null())
-            || setting(written, BROKERS).is_some_and(Value::is_null);
+    pub(super) fn broker_defaults(&self, rule_output: &Value) -> impl Iterator<Item = &(&'static str, String)> {
+        let needs_srv = choria_setting(rule_output, SRV_DOMAIN).is_some_and(|domain| !domain.is_null())
+            || choria_setting(rule_output, BROKERS).is_some_and(Value::is_null);
         self.brokers.iter().filter(move |(key, _)| !(needs_srv && *key == USE_SRV))
     }
 
-    /// The default response for a rule that has `written` these keys. Its brokers select the network.
-    pub(super) fn defaults(&self, input: &HelperInput, written: &Value) -> Value {
-        let destination = self.destination(written);
+    /// The default response. The brokers in `rule_output` select the network.
+    pub(super) fn defaults(&self, input: &HelperInput, rule_output: &Value) -> Value {
+        let destination = self.network_for(rule_output);
         // The network's collectives and type of credentials, as its files describe them now.
         let network = destination.current();
         let mut reply = Members::new();
@@ -63,7 +61,7 @@ impl RulesSite {
 
         set("identity", &input.identity);
         set("plugin.choria.server.provision", "false");
-        for (key, value) in self.broker_defaults(written) {
+        for (key, value) in self.broker_defaults(rule_output) {
             set(key, value);
         }
         if let Some(collective) = network.collectives.first() {
@@ -80,14 +78,14 @@ impl RulesSite {
             set("plugin.security.provider", "choria");
             set("plugin.security.choria.token_file", &format!("{}/server.jwt", key.directory));
             set("plugin.security.choria.seed_file", &format!("{}/server.seed", key.directory));
-            if setting(written, TRUSTED_SIGNERS).is_none_or(Value::is_null) {
+            if choria_setting(rule_output, TRUSTED_SIGNERS).is_none_or(Value::is_null) {
                 set("plugin.security.issuer.names", &organisation);
             }
             if let Some(issuer) = self.issuer(&network.trust) {
                 set(&format!("plugin.security.issuer.{organisation}.public"), &hex::encode(issuer));
             }
             // A server cannot join a collective that its token doesn't allow.
-            if let Some(collective) = collective_in_token(written, &network.collectives) {
+            if let Some(collective) = collective_in_token(rule_output, &network.collectives) {
                 set("collectives", collective);
             }
 
@@ -127,14 +125,14 @@ impl RulesSite {
 }
 
 /// A Choria setting in the output of a rule. It is null if the rule removes it.
-fn setting<'a>(written: &'a Value, key: &str) -> Option<&'a Value> {
-    written.get("configuration")?.get(key)
+fn choria_setting<'a>(rule_output: &'a Value, key: &str) -> Option<&'a Value> {
+    rule_output.get("configuration")?.get(key)
 }
 
 /// If the rule limits the token to certain collectives: the first `monitored` one among them, or else their first.
 /// `None` without monitored collectives, because the rules then have no default collective.
-fn collective_in_token<'a>(written: &'a Value, monitored: &'a [String]) -> Option<&'a str> {
-    let Value::List(allowed) = written.get("server_claims")?.get("collectives")? else { return None };
+fn collective_in_token<'a>(rule_output: &'a Value, monitored: &'a [String]) -> Option<&'a str> {
+    let Value::List(allowed) = rule_output.get("server_claims")?.get("collectives")? else { return None };
     let allowed: Vec<_> = allowed.iter().filter_map(Value::as_str).collect();
 
     let shared = monitored.iter().map(String::as_str).find(|name| allowed.contains(name));
@@ -226,9 +224,9 @@ mod tests {
         };
         let input = HelperInput { ed25519_pubkey: Some(new_key), ..HelperInput::default() };
 
-        let written = Value::from_json(&rule.to_string(), &Limits::PROVIDER).unwrap();
-        let reply = normalize_reply(&merge(site.defaults(&input, &written), written));
-        setting(&reply, key).and_then(Value::as_str).map(str::to_owned)
+        let rule_output = Value::from_json(&rule.to_string(), &Limits::PROVIDER).unwrap();
+        let reply = normalize_reply(&merge(site.defaults(&input, &rule_output), rule_output));
+        choria_setting(&reply, key).and_then(Value::as_str).map(str::to_owned)
     }
 
     #[test]

@@ -10,7 +10,7 @@ use quartermaster_common::file::{NotUnicode, decode, read_bytes};
 use zeroize::Zeroizing;
 
 /// Workbooks, archives and UTF-16 without a byte order mark have a zero among this many bytes at their start.
-const SNIFFED: usize = 16;
+const BINARY_CHECK_BYTES: usize = 16;
 
 /// Reads a file of at most `limit` bytes. If it returns `None`, it has added the reason to `faults`.
 pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<Zeroizing<String>> {
@@ -27,7 +27,7 @@ pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<
     };
 
     let (position, what) = match decode(&bytes) {
-        Ok(text) if !text.bytes().take(SNIFFED).any(|byte| byte == 0) => return Some(text),
+        Ok(text) if !text.bytes().take(BINARY_CHECK_BYTES).any(|byte| byte == 0) => return Some(text),
         Ok(_) => (None, "the file is not text in UTF-8, or in UTF-16 with a byte order mark".to_owned()),
         Err(NotUnicode { line }) => (Some(line_start(line)), format!("line {line} is not UTF-8")),
     };

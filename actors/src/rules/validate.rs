@@ -4,8 +4,6 @@
 //! rows are looked up by name. What a server reports (`server`) and what admission knows (`machine`) are unknown. A
 //! failure is therefore only an error if it can't depend on those, and a warning otherwise.
 //!
-//! A rule has `own` keys, `shared` ones from the section `all`, and *endings*: the conditions `defer` and `shutdown`.
-//!
 //! A row's *key* is the value by which it is looked up. A rule's `key` is its place in the rules file, at which its
 //! problems are reported.
 
@@ -22,17 +20,16 @@ use quartermaster_providers::steps::{PartialValue, Scope, StepReference, StepTem
 use serde::Serialize;
 
 use super::cells::EMPTY_PAGE;
-use super::check::{SERVER, known_parts, with_permissive_policies};
-use super::evaluate::{ending, refers_to};
+use super::check::{SERVER_FIELDS, known_parts, with_permissive_policies};
+use super::evaluate::{stop_message, refers_to};
 use super::file::{Rule, RuleSet};
 use super::fleet::{self, AdminList};
 use super::reply::{merge, normalize_reply};
 use super::{RulesError, RulesSources};
 
-/// Dummy values of `fleet.collective`, `fleet.admins` and `fleet.callers`.
-const COLLECTIVE: &str = "choria";
-const ADMIN: &str = "choria=admin";
-const CALLER: &str = "choria=quartermaster";
+const DUMMY_COLLECTIVE: &str = "choria";
+const DUMMY_ADMIN: &str = "choria=admin";
+const DUMMY_CALLER: &str = "choria=quartermaster";
 /// Maximum length of a row's key in messages, in characters.
 const MAX_KEY: usize = 255;
 
@@ -52,7 +49,7 @@ pub struct RowCounts {
 
 /// Reads and checks the rules. There are no counts if they can't be read, or have no inventory file.
 pub fn validate_rules(path: &Path) -> (Option<RowCounts>, Faults) {
-    let admins = AdminList { path: path.to_owned(), read: Box::new(|_| Ok(vec![ADMIN.to_owned()])) };
+    let admins = AdminList { path: path.to_owned(), read: Box::new(|_| Ok(vec![DUMMY_ADMIN.to_owned()])) };
     let sources = RulesSources { admins: Some(admins), skips_secrets: true, ..RulesSources::default() };
 
     let (set, mut faults, _) = RuleSet::read(path, &sources);
@@ -94,7 +91,7 @@ impl RuleSet {
     fn validate(&self, faults: &mut Faults) -> Option<RowCounts> {
         // This scope has the type of each variable, but no values. Its faults were reported when the rules were read.
         let mut scope = self.unknown_scope(&mut Faults::default());
-        let names = fleet::with_names(COLLECTIVE, ADMIN, CALLER);
+        let names = fleet::value_with_fields(DUMMY_COLLECTIVE, DUMMY_ADMIN, DUMMY_CALLER);
         scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(names));
 
         for rule in self.rules.iter().filter(|rule| rule.may_configure(&scope)) {
@@ -108,7 +105,6 @@ impl RuleSet {
         let lookup = self.lookup.as_ref()?;
         let mut counts = RowCounts::default();
         let mut problems = RowProblems::default();
-        // This hidden variable is only true for a response of an HTTP inventory that lists no match.
         scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(false.into()));
 
         for (key, row) in lookup.rows()? {
@@ -158,7 +154,7 @@ impl RuleSet {
         for rule in &self.rules {
             // A rule that fails for every unlisted server configures none.
             let holds = rule.condition(&scope);
-            let fails = holds.is_err() && rule.when.as_ref().is_some_and(|when| is_known(when, None));
+            let fails = holds.is_err() && rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, None));
             if holds == Ok(Some(false)) {
                 continue;
             }
@@ -189,32 +185,31 @@ impl RuleSet {
         mut report: impl FnMut(&'r str, Severity, String),
     ) -> RowResult {
         // False once an earlier rule may or may not have matched.
-        let mut is_reached = true;
+        let mut is_surely_reached = true;
 
         for rule in self.rules.iter().filter(|rule| name.is_none() || rule.allows_name(name)) {
-            // `is_named`: the rule's `names` certainly allow the server. `matches`: the whole rule certainly applies.
-            let is_named = name.is_some() || rule.names.is_empty();
-            let (matches, result) = match rule.condition(scope) {
+            let name_surely_matches = name.is_some() || rule.names.is_empty();
+            let (surely_matches, result) = match rule.condition(scope) {
                 Ok(Some(false)) => continue,
-                Ok(holds) => (is_named && holds.is_some(), rule.result(scope, name)),
+                Ok(holds) => (name_surely_matches && holds.is_some(), rule.result(scope, name)),
                 Err(problem) => {
-                    let is_certain = rule.when.as_ref().is_some_and(|when| is_known(when, name));
-                    (is_named && is_certain, Err(RuleProblem { problem, is_certain }))
+                    let is_certain = rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, name));
+                    (name_surely_matches && is_certain, Err(RuleProblem { problem, is_certain }))
                 }
             };
 
             let result = result.unwrap_or_else(|RuleProblem { problem, is_certain }| {
-                let is_certain = is_certain && is_reached && matches;
+                let is_certain = is_certain && is_surely_reached && surely_matches;
                 report(&rule.key, if is_certain { Severity::Error } else { Severity::Warning }, problem);
                 if is_certain { RowResult::Failed } else { RowResult::Undecided }
             });
-            if matches {
-                return if is_reached { result } else { RowResult::Undecided };
+            if surely_matches {
+                return if is_surely_reached { result } else { RowResult::Undecided };
             }
-            is_reached = false;
+            is_surely_reached = false;
         }
 
-        if is_reached { RowResult::Deferred } else { RowResult::Undecided }
+        if is_surely_reached { RowResult::Deferred } else { RowResult::Undecided }
     }
 }
 
@@ -251,9 +246,9 @@ impl Rule {
     fn validate_constants(&self, scope: &Scope, faults: &mut Faults) {
         // A policy whose text depends on the server is assumed to allow everything, so that it causes no false problem.
         let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_permissive_policies);
-        let (Some(shared), Some(own)) = (known(&self.shared), known(&self.own)) else { return };
-        let written = merge(known_parts(&shared), known_parts(&own));
-        let Ok(reply) = reply_of_outputs(&normalize_reply(&written)) else { return };
+        let (Some(inherited), Some(own)) = (known(&self.inherited_keys), known(&self.own_keys)) else { return };
+        let rule_output = merge(known_parts(&inherited), known_parts(&own));
+        let Ok(reply) = reply_of_outputs(&normalize_reply(&rule_output)) else { return };
 
         // A list of which no item is known would look empty.
         if !self.has_computed_list(scope) {
@@ -271,7 +266,7 @@ impl Rule {
 
     /// Whether the rule's output has a list whose items all depend on unknown values.
     fn has_computed_list(&self, scope: &Scope) -> bool {
-        [&self.shared, &self.own]
+        [&self.inherited_keys, &self.own_keys]
             .iter()
             .any(|part| part.evaluate(scope).is_ok_and(|it| has_wholly_unknown_list(&it)))
     }
@@ -279,33 +274,32 @@ impl Rule {
     /// The value of `when`. `None` if it depends on the server.
     fn condition(&self, scope: &Scope) -> Result<Option<bool>, String> {
         let Some(when) = &self.when else { return Ok(Some(true)) };
-        when.condition(scope).map_err(|errors| problem_of(self.failed("`when`: ", &errors, scope)))
+        when.condition(scope).map_err(|errors| problem_of(self.expression_error("`when`: ", &errors, scope)))
     }
 
     /// What the rule does with a server that it matches.
     fn result(&self, scope: &Scope, name: Option<&Identity>) -> Result<RowResult, RuleProblem> {
-        // True once an earlier ending depends on unknown values, and so may or may not apply.
-        let mut may_end = false;
-        for (key, template) in &self.endings {
-            // `ending` returns a message if the ending certainly applies, and `None` if it doesn't or that is unknown.
-            match ending(key, template, scope) {
-                Ok(Some(_)) if may_end => return Ok(RowResult::Undecided),
+        // An earlier `defer` or `shutdown` that depends on unknown values may or may not apply.
+        let mut may_have_stopped = false;
+        for (key, template) in &self.defer_and_shutdown {
+            match stop_message(key, template, scope) {
+                Ok(Some(_)) if may_have_stopped => return Ok(RowResult::Undecided),
                 Ok(Some(_)) if *key == "shutdown" => return Ok(RowResult::ShutDown),
                 Ok(Some(_)) => return Ok(RowResult::Deferred),
-                Ok(None) => may_end |= !matches!(template.condition(scope), Ok(Some(_))),
+                Ok(None) => may_have_stopped |= !matches!(template.condition(scope), Ok(Some(_))),
                 Err(errors) => {
-                    let problem = problem_of(self.failed(&format!("`{key}`: "), &errors, scope));
-                    return Err(RuleProblem { problem, is_certain: !may_end && is_known(template, name) });
+                    let problem = problem_of(self.expression_error(&format!("`{key}`: "), &errors, scope));
+                    return Err(RuleProblem { problem, is_certain: !may_have_stopped && reads_only_known_values(template, name) });
                 }
             }
         }
 
         match self.configuration_problem(scope) {
-            None if may_end => Ok(RowResult::Undecided),
+            None if may_have_stopped => Ok(RowResult::Undecided),
             None => Ok(RowResult::Configured),
             Some(problem) => {
                 let is_certain =
-                    !may_end && is_failure_certain(&self.shared, name) && is_failure_certain(&self.own, name);
+                    !may_have_stopped && is_failure_certain(&self.inherited_keys, name) && is_failure_certain(&self.own_keys, name);
                 Err(RuleProblem { problem, is_certain })
             }
         }
@@ -314,18 +308,18 @@ impl Rule {
     /// The first problem of the rule's output: an expression fails, an inserted value would become syntax, the
     /// response is invalid, or no server would come into service with it.
     fn configuration_problem(&self, scope: &Scope) -> Option<String> {
-        let mut written = Value::Null;
-        for (part, template) in [("`all`: ", &self.shared), ("", &self.own)] {
+        let mut rule_output = Value::Null;
+        for (part, template) in [("`all`: ", &self.inherited_keys), ("", &self.own_keys)] {
             match template.evaluate(scope) {
-                Ok(value) => written = merge(written, known_parts(&value)),
-                Err(errors) => return Some(problem_of(self.failed(part, &errors, scope))),
+                Ok(value) => rule_output = merge(rule_output, known_parts(&value)),
+                Err(errors) => return Some(problem_of(self.expression_error(part, &errors, scope))),
             }
             if let Err(error) = super::inserted::check(template, scope) {
                 return Some(format!("{part}{error}"));
             }
         }
 
-        match reply_of_outputs(&normalize_reply(&written)) {
+        match reply_of_outputs(&normalize_reply(&rule_output)) {
             Err(error) => Some(causes(&error)),
             Ok(_) if self.has_computed_list(scope) => None,
             Ok(reply) => problems_in_every_network(&reply).into_iter().next(),
@@ -349,8 +343,7 @@ fn has_wholly_unknown_list(value: &PartialValue) -> bool {
     }
 }
 
-/// Whether all values that an expression reads are known here.
-fn is_known(template: &StepTemplate, name: Option<&Identity>) -> bool {
+fn reads_only_known_values(template: &StepTemplate, name: Option<&Identity>) -> bool {
     let is_name = |path: &[Segment]| matches!(path, [Segment::Key(field)] if field == "identity");
     let is_unknown = |reference: &StepReference| {
         reference.below("server").is_some_and(|path| name.is_none() || !is_name(path))
@@ -367,7 +360,7 @@ fn is_failure_certain(template: &StepTemplate, name: Option<&Identity>) -> bool 
         StepTemplate::Object(_) | StepTemplate::List(_) => {
             template.parts().into_iter().all(|part| is_failure_certain(part, name))
         }
-        _ => is_known(template, name) || !refers_to(template, "row"),
+        _ => reads_only_known_values(template, name) || !refers_to(template, "row"),
     }
 }
 
@@ -377,5 +370,5 @@ fn server_named(name: Option<&Identity>) -> PartialValue {
         Some(name) if field == "identity" => PartialValue::Known(name.as_str().into()),
         _ => PartialValue::Unknown(Type::Any),
     };
-    PartialValue::Object(SERVER.into_iter().map(|name| (name.to_owned(), field(name))).collect())
+    PartialValue::Object(SERVER_FIELDS.into_iter().map(|name| (name.to_owned(), field(name))).collect())
 }

@@ -5,16 +5,10 @@
 //!
 //! Every evaluation of a rule is checked here, and so is each cell of an inventory file when that is read. This file
 //! picks the check for each part of the response, by how Choria parses that part. An [`Insertion`] is one inserted
-//! value with the text before and after it, and is *whole* if that text is blank.
+//! value with the text around it.
 //!
-//! Values that operators control, such as inventory cells, are *trusted* (`is_from_site`), and a whole one is *meant
-//! as syntax*. A value that a server reports never is. See docs/rules.md#inserted-values.
-//!
-//! `check_word` and `refuse` take the name of the syntax, for the error message, and the forbidden characters.
-//!
-//! `between` cuts the text around a value at the nearest separators, and `without_final_break` drops the line breaks
-//! at the end of a value that ends its text. `check_path_part` refuses a value that forms `..`, and an untrusted one
-//! that adds or empties a path component. `check_path` does the same, but accepts any value at the start of the path.
+//! Values that operators control, such as inventory cells, are trusted, and may be syntax if they fill a whole text or
+//! item. A value that a server reports may never be syntax. See docs/rules.md#inserted-values.
 
 mod policy;
 mod rego;
@@ -31,8 +25,6 @@ pub(super) fn check(reply: &StepTemplate, scope: &Scope) -> Result<(), Insertion
         return Ok(());
     }
 
-    // A `TracedValue` is the evaluated value, and knows which parts of its texts were inserted. Its `check` calls the
-    // given function for each of them, and names the first argument as the place of an error.
     for (key, value) in TracedValue::of(reply, scope).members() {
         let key = key.as_str();
         match key {

@@ -1,6 +1,5 @@
-//! Checks that a value which a rule inserts into an action policy can't change the policy's structure.
-//! `inserted/mod.rs` calls this for each value in `action_policies`, Choria's files that say who may run which RPC
-//! action.
+//! Checks that a value which a rule inserts into an action policy can't change the policy's structure. Action policies
+//! are Choria's files that say who may run which RPC action.
 //!
 //! A line of a policy has fields between tabs: `allow` or `deny`, callers, actions, facts and classes. A field is `*`,
 //! or has words between spaces. There is no quoting, so unsafe values are refused.
@@ -17,7 +16,7 @@ const POLICY: &str = "an action policy";
 const FIRST_CONDITION: usize = 3;
 
 pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
-    let Some(line) = statement(policy)? else { return Ok(()) };
+    let Some(line) = line_to_check(policy)? else { return Ok(()) };
 
     let field = line.between(&['\t']);
     if field.text().trim().is_empty() {
@@ -30,15 +29,13 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     if word.is_meant_as_syntax() {
         return Ok(());
     }
-    // This refuses white space, control characters, and the characters in the second argument.
     word.check_word(POLICY, "")?;
 
-    // The number of complete fields before the value.
-    let position = line.before.rsplit('\t').skip(1).filter(|field| !field.is_empty()).count();
-    if position == 0 && !matches!(word.value, "allow" | "deny") {
+    let fields_before = line.before.rsplit('\t').skip(1).filter(|field| !field.is_empty()).count();
+    if fields_before == 0 && !matches!(word.value, "allow" | "deny") {
         return Err(InsertionProblem::Effect("be placed where the policy needs `allow` or `deny`"));
     }
-    if position >= FIRST_CONDITION {
+    if fields_before >= FIRST_CONDITION {
         check_condition(word)?;
     }
 
@@ -46,8 +43,6 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     let is_in_pattern = word.before.starts_with('/')
         || word.before.contains("=~")
         || (word.before.contains("=/") && word.text().ends_with('/'));
-    // `check_pattern` refuses metacharacters, with which the value could match more than itself, unless a trusted value
-    // is the whole pattern or one of its alternatives.
     if is_in_pattern {
         return check_pattern(word);
     }
@@ -61,7 +56,7 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
 
 /// Each line of the file `groups` has a name and its members, between spaces.
 pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
-    let Some(line) = statement(groups)? else { return Ok(()) };
+    let Some(line) = line_to_check(groups)? else { return Ok(()) };
 
     let word = line.between(&[' ']);
     if word.is_meant_as_syntax() { Ok(()) } else { word.check_word("a group of callers", "#") }
@@ -69,8 +64,7 @@ pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
 
 /// Checks that the value stays in its line and field. Returns the line, unless there is nothing more to
 /// check.
-fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
-    // `without_final_break` drops the line breaks at the end of a value that ends its line.
+fn line_to_check(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
     let line = file.between(&['\n']).without_final_break();
     // Whole lines from a trusted value are policy that an operator has written.
     if is_trusted_lines(file) || line.text().is_empty() {
@@ -89,10 +83,9 @@ fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProb
 /// The value must not make the condition compound, with `and` or parentheses, because Choria skips such a line even
 /// if it denies. Nor may it add a comparison, because Choria splits at the last one.
 fn check_condition(word: Insertion<'_>) -> InsertionResult {
-    // `is_operand`: the value follows the comparison, as in `site=${…}`. Otherwise it is part of the name of a fact or
-    // class, where fewer characters are allowed.
-    let is_operand = word.before.contains(['=', '<', '>']);
-    let forbidden = if is_operand { "=<>!~()" } else { "=<>!~()*?#|@" };
+    // Before the comparison, the value is part of the name of a fact or class, where fewer characters are allowed.
+    let follows_comparison = word.before.contains(['=', '<', '>']);
+    let forbidden = if follows_comparison { "=<>!~()" } else { "=<>!~()*?#|@" };
     word.check_word("a policy condition", forbidden)?;
 
     // The value must also not leave its side of the comparison empty, or turn that side into a pattern, `/…/`.

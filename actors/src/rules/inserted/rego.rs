@@ -1,5 +1,4 @@
 //! Checks the values that rules insert into policies in Rego, the language of the Open Policy Agent.
-//! `inserted/mod.rs` calls this for each value in `opa_policies`.
 //!
 //! The text before a value shows whether it stands in code, in a comment or in a string. A value is refused if it
 //! could leave that context. Only *trusted* values, which operators control (`is_from_site`), may be code. Those that
@@ -9,8 +8,7 @@ use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResul
 
 use super::syntax::check_pattern;
 
-/// Calls whose strings are patterns.
-const MATCHERS: [&str; 3] = ["regex.", "re_match(", "glob.match("];
+const PATTERN_FUNCTIONS: [&str; 3] = ["regex.", "re_match(", "glob.match("];
 
 #[derive(Clone, Copy)]
 enum RegoContext {
@@ -25,14 +23,11 @@ enum RegoContext {
     Escape,
 }
 
-/// `policy` is one inserted value with the text `before` and `after` it. `between` narrows that text to the
-/// nearest separators, and `refuse` fails if the value has a character that the closure selects.
 pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     let line = policy.between(&['\n']);
     match context_after(policy.before) {
         RegoContext::Code => check_code(policy),
-        // A line break would end the comment. `without_final_break` tolerates those at the end of a value that ends its
-        // line anyway.
+        // A line break would end the comment. Those at the end of a value that ends its line anyway are harmless.
         RegoContext::Comment => {
             line.without_final_break().refuse("a Rego comment", |c| is_control(c) && c != '\t')
         }
@@ -49,9 +44,8 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
                 _ => c == quote || is_control(c),
             })?;
 
-            // In a pattern, the value could also match more than itself, for example with `.*`. `check_pattern` refuses
-            // metacharacters, unless a trusted value is the whole pattern or one of its alternatives.
-            let is_pattern = MATCHERS.iter().any(|call| line.before.contains(call));
+            // In a pattern, the value could also match more than itself, for example with `.*`.
+            let is_pattern = PATTERN_FUNCTIONS.iter().any(|call| line.before.contains(call));
             if is_pattern { check_pattern(line.between(&[quote])) } else { Ok(()) }
         }
     }

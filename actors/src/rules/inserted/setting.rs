@@ -1,5 +1,4 @@
-//! Checks the values that rules insert into a server's configuration. `inserted/mod.rs` calls this for each setting
-//! in `configuration`.
+//! Checks the values that rules insert into a server's configuration.
 //!
 //! Choria has no quoting there, so a value is refused if it would add an item to a list or change the meaning
 //! of one. The name of the setting says what its items are. Line breaks need no check here: the code that
@@ -104,13 +103,12 @@ fn is_read_by_choria(name: &str) -> bool {
 /// Checks every insertion in the setting `name`. `place` names the setting in errors.
 pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<(), InsertionError> {
     let (kind, separators) = syntax_of(name);
-    // `value` is the evaluated template, with the positions of its insertions. A list in the rules is joined with
-    // commas, so its items must not gain one, whatever `separators` Choria uses for this setting.
+    // A list in the rules is joined with commas, so its items must not gain one, whatever `separators` Choria uses for
+    // this setting.
     let is_list = matches!(value, TracedValue::List(_));
     // In the setting's line, `=` or a comma precedes each item.
     let length = name.len() + value.texts().iter().map(|text| 1 + text.as_str().len()).sum::<usize>();
 
-    // The closure is called once for each value that was inserted into the setting.
     value.check(place, |insertion| {
         check_line_length(length)?;
         if is_list {
@@ -120,11 +118,10 @@ pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<
         // Ignore a line break at the end, which values from files often have, and narrow the text around the value
         // to the one item that contains it.
         let item = insertion.without_final_break().between(separators);
-        // The value is trusted, and is the whole item.
         if item.is_meant_as_syntax() {
             // Choria ignores an empty setting, but not an empty item.
-            let is_setting = insertion.is_whole() && !is_list;
-            if is_setting && item.value.is_empty() {
+            let is_whole_setting = insertion.is_whole() && !is_list;
+            if is_whole_setting && item.value.is_empty() {
                 return Ok(());
             }
             return check_trusted_items(kind, item);
@@ -164,8 +161,8 @@ fn check_item(kind: ItemKind, item: Insertion<'_>) -> InsertionResult {
 pub(super) fn check_name(name: Insertion<'_>) -> InsertionResult {
     check_line_length(name.text().len())?;
 
-    // Dots separate the parts of a setting's name, so a fact must not add any to a name such as `plugin.${…}.url`.
-    // `may_have_dots` is true for the server's host name and for trusted values, in which dots are expected.
+    // Dots separate the parts of a setting's name, so a fact must not add any to a name such as `plugin.${…}.url`. Dots
+    // are expected in the server's host name and in trusted values.
     let allows_dots = name.may_have_dots() || name.is_whole();
     name.check_word("the name of a setting", if allows_dots { "=#" } else { "=#." })
 }

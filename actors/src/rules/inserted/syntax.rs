@@ -1,20 +1,8 @@
 //! Checks that keep a value from changing the NATS subject, pattern or line into which a rule inserts it. The other
 //! files of `inserted` share them.
 //!
-//! An [`Insertion`] is the value with the text around it, and is *whole* if that text is blank. A value that
-//! operators control is *trusted* (`is_from_site`), and a whole one is meant as syntax; a value that a server reports
-//! never is. Where dots are syntax, only trusted values and the server's host name may have them, unless the value is
-//! a whole subject.
-//!
-//! The checks use these methods of `Insertion`, whose fields are `before`, `value` and `after`:
-//!
-//! - `text()` joins the three. `between(separators)` cuts `before` and `after` at the nearest separators, which
-//!   leaves the value in its line, item or word. The value itself is never cut.
-//! - `refuse(name, test)` fails if a character of the value passes `test`. `name` names the syntax in the error.
-//! - `check_word(name, characters)` refuses white space, control characters and `characters`.
-//! - `is_meant_as_syntax()` means trusted and whole. `may_have_dots()` means trusted, or equal to the server's name.
-//!
-//! `InsertionProblem::Effect` completes the message "the value of … would".
+//! Where dots are syntax, only trusted values and the server's host name may have them, unless the value is a whole
+//! subject.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -76,11 +64,10 @@ pub(super) fn check_pattern(pattern: Insertion<'_>) -> InsertionResult {
         return Err(InsertionProblem::Effect("leave a part of a pattern empty, so that it matches more"));
     }
 
-    // A trusted value may be a whole pattern, or a whole alternative of one.
-    // `opens` and `closes` say that the value begins and ends at such a boundary. `~` is from the operator `=~`.
-    let opens = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
-    let closes = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
-    if pattern.is_from_site() && opens && closes {
+    // A trusted value may be a whole pattern, or a whole alternative of one. `~` is from the operator `=~`.
+    let starts_at_boundary = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
+    let ends_at_boundary = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
+    if pattern.is_from_site() && starts_at_boundary && ends_at_boundary {
         return Ok(());
     }
 

@@ -5,10 +5,6 @@
 //!
 //! The token only goes to the configured origin: neither a server's name, a redirect nor a link to the next page can
 //! send it elsewhere. A failed or incomplete response is an error, and never means that the server is unknown.
-//!
-//! Each page is parsed into a `Table`, as an inventory file is. The `TableLayout` says how: `format` and `rows` are the
-//! settings `lookup.format` and `lookup.rows`, the path to the list of rows in a response. `has_key_in_path` tells a
-//! URL for one host (`/hosts/{key}`) from a search (`/hosts?name={key}`).
 
 use std::path::{Path, PathBuf};
 
@@ -88,14 +84,14 @@ pub(super) struct HttpRows {
 }
 
 impl HttpRows {
-    /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to `seen`, so
+    /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to `tracked_files`, so
     /// that the rules are read again when one of these files changes.
     pub(super) fn open(
         keys: &LookupKeys,
         layout: TableLayout,
         directory: &Path,
         faults: &mut Faults,
-        seen: &mut TrackedFiles,
+        tracked_files: &mut TrackedFiles,
     ) -> Option<Self> {
         let url = keys.url.clone()?;
         let Some((example, other)) = example_addresses(&url) else {
@@ -106,7 +102,7 @@ impl HttpRows {
         let token_file = keys.token_file.as_ref().map(|path| directory.join(path));
         let ca = keys.ca.as_ref().map(|path| directory.join(path));
         for path in token_file.iter().chain(&ca) {
-            seen.add(path);
+            tracked_files.add(path);
         }
 
         // Plain HTTP only counts as confidential if it stays on this machine.
@@ -144,7 +140,6 @@ impl HttpRows {
     /// The value of the header `Authorization`.
     pub(super) fn authorization(&self) -> Result<Option<Zeroizing<String>>, SetupError> {
         let Some(file) = &self.token_file else { return Ok(None) };
-        // `is_closed_to_others` decides whether the file's permissions are strict enough for a secret.
         let text = read_credential(file, is_closed_to_others)?;
 
         let (scheme, token) = match text.trim().split_once(' ') {
@@ -207,7 +202,7 @@ impl HttpRows {
             };
 
             search.add(&table)?;
-            match next_page(&url, &table, link, search.count)? {
+            match next_page(&url, &table, link, search.row_count)? {
                 Some(next) => url = next,
                 None => return Ok(search.finish()?),
             }
@@ -257,15 +252,14 @@ fn example_addresses(url: &str) -> Option<(Url, Url)> {
     (is_http && has_fixed_origin && sends_key && !has_userinfo).then_some((one, other))
 }
 
-/// The address of the page after `url`, or `None` after the last one. `link` comes from the response's
-/// headers, and `count` is the number of rows in all pages so far.
+/// The address of the page after `url`, or `None` after the last one. `link` comes from the response's headers, and
+/// `row_count` is the number of rows in all pages so far.
 fn next_page(
     url: &Url,
     table: &Table,
     link: Option<String>,
-    count: usize,
+    row_count: usize,
 ) -> Result<Option<Url>, HttpLookupError> {
-    // `page` has what the body says about pagination: the next page, the total of rows, and its own number.
     let page = table.page.clone().unwrap_or_default();
     let mut next = url.clone();
 
@@ -284,20 +278,19 @@ fn next_page(
     }
 
     // Rows are missing if the total exceeds those received. If no row has arrived at all, the total is taken to count
-    // all hosts of the inventory and not the matches, unless the page's own field `count` says that some rows match
-    // (`lacks_counted_rows`).
-    let lacks_rows = (count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > count);
+    // all hosts of the inventory and not the matches, unless the page's own field `count` says that some rows match.
+    let lacks_rows = (row_count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > row_count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);
     }
 
     // There are more rows but no address, so the only way on is to count pages. That needs the number of this page, and
-    // rows on it (`table.count`).
+    // rows on it.
     let number = match page.number {
-        Some(number) if table.count > 0 => number.saturating_add(1),
+        Some(number) if table.row_count > 0 => number.saturating_add(1),
         _ => return Err(HttpLookupError::Incomplete),
     };
-    let others = url.query_pairs().filter(|(name, _)| name != "page");
-    next.query_pairs_mut().clear().extend_pairs(others).append_pair("page", &number.to_string());
+    let other_parameters = url.query_pairs().filter(|(name, _)| name != "page");
+    next.query_pairs_mut().clear().extend_pairs(other_parameters).append_pair("page", &number.to_string());
     Ok(Some(next))
 }

@@ -60,7 +60,7 @@ section! {
 pub(super) struct RowLookup {
     pub key: StepTemplate,
     /// `lookup.domain` in lower case, with a dot before it.
-    suffix: Option<String>,
+    domain_suffix: Option<String>,
     source: RowSource,
 }
 
@@ -78,8 +78,7 @@ enum FoundRow {
 }
 
 impl LookupKeys {
-    /// Opens the inventory. Paths are relative to `directory`. `audit` knows which columns the rules read, and checks
-    /// their values. `seen` collects the files to watch for changes.
+    /// Opens the inventory. Paths are relative to `directory`.
     ///
     /// With `skips_secrets`, the token and the CA file of an HTTP inventory are not read, for a check of the rules
     /// alone.
@@ -89,7 +88,7 @@ impl LookupKeys {
         audit: CellAudit,
         skips_secrets: bool,
         faults: &mut Faults,
-        seen: &mut TrackedFiles,
+        tracked_files: &mut TrackedFiles,
     ) -> Option<RowLookup> {
         let key = template("lookup.key", &self.key.as_str().into(), &["server", "machine"], faults);
 
@@ -105,15 +104,15 @@ impl LookupKeys {
             format: self.format,
             rows: self.rows.clone(),
             column: self.column.clone(),
-            wanted: audit.wanted(),
-            wants_all: audit.reads_whole_row,
+            read_columns: audit.read_columns(),
+            reads_whole_row: audit.reads_whole_row,
             // `HttpRows::open` sets this from the URL.
             has_key_in_path: false,
             key_depends_only_on_name: key.references().into_iter().all(is_identity),
         };
         let source = match (&self.file, &self.url) {
             (Some(file), None) => {
-                let file = TableFile::read(&directory.join(file), &layout, audit, faults, seen)?;
+                let file = TableFile::read(&directory.join(file), &layout, audit, faults, tracked_files)?;
                 let for_http = ["lookup.token_file", "lookup.scheme", "lookup.ca", "lookup.timeout"];
                 for key in for_http.iter().chain(file.unused_keys()) {
                     if faults.is_set(key) {
@@ -126,7 +125,7 @@ impl LookupKeys {
                 if skips_secrets {
                     self.ca = None;
                 }
-                let rows = HttpRows::open(&self, layout, directory, faults, seen)?;
+                let rows = HttpRows::open(&self, layout, directory, faults, tracked_files)?;
                 // Read the token once now, so that a mistake is found before the first lookup.
                 if !skips_secrets && let Err(error) = rows.authorization() {
                     return faults.reject("lookup.token_file", chain(&error), "");
@@ -142,7 +141,7 @@ impl LookupKeys {
             }
         };
 
-        Some(RowLookup { key, suffix, source })
+        Some(RowLookup { key, domain_suffix: suffix, source })
     }
 }
 
@@ -188,7 +187,7 @@ impl RowLookup {
     /// The name of the server that gets the row with this key. `None` if the keys are not names.
     pub(super) fn name_of(&self, key: &str) -> Option<String> {
         let key = normalize_key(key);
-        self.is_by_name().then(|| match &self.suffix {
+        self.is_by_name().then(|| match &self.domain_suffix {
             Some(suffix) if !key.contains('.') => key + suffix,
             _ => key,
         })
@@ -232,7 +231,7 @@ impl RowLookup {
         // The short name must be one label, or `db1.example.org.example.net` would get the row of
         // `db1.example.org`.
         let full = normalize_key(&key);
-        let short = self.suffix.as_deref().and_then(|suffix| full.strip_suffix(suffix));
+        let short = self.domain_suffix.as_deref().and_then(|suffix| full.strip_suffix(suffix));
         let mut keys = vec![key.as_str()];
         if let Some(short) = short
             && !short.contains('.')

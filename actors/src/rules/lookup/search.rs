@@ -6,10 +6,6 @@
 //! the first page, changed so that it lists only the matching row.
 //!
 //! The distinction between an error and an unknown server matters because the rules may shut unknown servers down.
-//!
-//! Each response is parsed into a `Table`. `layout` has what the rules say about the inventory: the `column` with the
-//! keys, whether keys are server names (`key_depends_only_on_name`), and whether the key is in the URL's path, and not
-//! in its query (`has_key_in_path`).
 
 use quartermaster_kit::provider::Value;
 
@@ -40,7 +36,7 @@ pub(super) struct Search<'a> {
     key: &'a str,
     layout: &'a TableLayout,
     /// The number of rows so far, for any key.
-    pub count: usize,
+    pub row_count: usize,
     found: Option<Value>,
     /// The key of the first row that has one. While it is `None`, no column of keys was found.
     first_row_key: Option<String>,
@@ -50,16 +46,15 @@ pub(super) struct Search<'a> {
     /// server's row, or either of them (`Unclear`).
     without_match: Unmatched,
     /// The first response as a whole, if it counts as the server's row when no row in it matches.
-    own_row: Option<Value>,
+    response_as_row: Option<Value>,
     /// A part of a response that was not understood, and may be about the server.
-    unread_error: Option<TableError>,
+    unparsed_error: Option<TableError>,
 }
 
 struct FirstPage {
     /// Says where in the response the list of rows is.
     page: Page,
-    /// The complete response.
-    whole: Value,
+    whole_document: Value,
     /// The last row of the page. Only used if the search returned exactly one row.
     last_row: Value,
 }
@@ -69,17 +64,17 @@ impl<'a> Search<'a> {
         Self {
             key,
             layout,
-            count: 0,
+            row_count: 0,
             found: None,
             first_row_key: None,
             first_page: None,
             without_match: Unmatched::UnknownServer,
-            own_row: None,
-            unread_error: None,
+            response_as_row: None,
+            unparsed_error: None,
         }
     }
 
-    /// Adds the next response. Until a response has had rows (`count` is 0), each one counts as the first.
+    /// Adds the next response. Until a response has had rows, each one counts as the first.
     pub(super) fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
         if let Some(row) = table.listed_row(&[self.key]).map_err(RowSearchError::Row)? {
             if self.found.is_some() {
@@ -88,12 +83,12 @@ impl<'a> Search<'a> {
             self.found = Some(row);
         }
 
-        if self.unread_error.is_none() {
+        if self.unparsed_error.is_none() {
             // This fails if a part that could not be parsed mentions the key.
-            self.unread_error = table.confirm_absent(&[self.key]).err();
+            self.unparsed_error = table.confirm_absent(&[self.key]).err();
         }
 
-        if self.count == 0 {
+        if self.row_count == 0 {
             // The address of one server may answer with a list that belongs to that server, such as its interfaces.
             let is_unclear_list =
                 self.layout.has_key_in_path && self.layout.column.is_none() && table.is_json_list();
@@ -102,27 +97,27 @@ impl<'a> Search<'a> {
                 _ if table.has_non_object_rows() && !table.is_json_list() => Unmatched::Unclear,
                 Some(page) => page.without_match,
                 // Without a `page`, there is no object around the rows.
-                None if is_unclear_list && table.count > 0 => Unmatched::Unclear,
+                None if is_unclear_list && table.row_count > 0 => Unmatched::Unclear,
                 None => Unmatched::UnknownServer,
             };
             if self.without_match == Unmatched::OwnRow {
-                self.own_row = Some(table.whole().ok_or(RowSearchError::TooDeep)?);
+                self.response_as_row = Some(table.whole_document().ok_or(RowSearchError::TooDeep)?);
             }
         }
 
-        if self.count == 0
+        if self.row_count == 0
             && let Some(page) = &table.page
             && page.is_read_by_rules
         {
-            let whole = table.whole().ok_or(RowSearchError::TooDeep)?;
+            let whole_document = table.whole_document().ok_or(RowSearchError::TooDeep)?;
             let last_row = table.last_row().ok_or(RowSearchError::TooDeep)?;
-            self.first_page = Some(FirstPage { page: page.clone(), whole, last_row });
+            self.first_page = Some(FirstPage { page: page.clone(), whole_document, last_row });
         }
 
         if self.first_row_key.is_none() {
             self.first_row_key = table.keys().next().map(normalize_key);
         }
-        self.count += table.count;
+        self.row_count += table.row_count;
         Ok(())
     }
 
@@ -137,7 +132,7 @@ impl<'a> Search<'a> {
     ///    test a field such as `row.count`.
     pub(super) fn finish(mut self) -> Result<FoundRow, RowSearchError> {
         if self.found.is_none()
-            && let Some(row) = self.own_row.take()
+            && let Some(row) = self.response_as_row.take()
         {
             return Ok(FoundRow::Row(row));
         }
@@ -145,21 +140,21 @@ impl<'a> Search<'a> {
         // Rows without a match only prove that the server is unknown if the right column was compared. That
         // is so if the rules name the column, or if the key is a host name and the rows have a usual column
         // for that.
-        let knows_column = self.first_row_key.is_some()
+        let knows_key_column = self.first_row_key.is_some()
             && (self.layout.key_depends_only_on_name || self.layout.column.is_some());
 
         // Rules that read the page rely on the inventory's search, unless it has clearly found another
         // server.
         if let Some(first) = &self.first_page
             && self.found.is_none()
-            && self.count == 1
-            && (!knows_column || self.resembles(&first.last_row))
+            && self.row_count == 1
+            && (!knows_key_column || self.may_be_row_of_server(&first.last_row))
         {
             self.found = Some(first.last_row.clone());
         }
 
-        if self.found.is_none() && self.count > 0 && !knows_column {
-            let rows = if self.count > 1 { "several rows" } else { "a row" };
+        if self.found.is_none() && self.row_count > 0 && !knows_key_column {
+            let rows = if self.row_count > 1 { "several rows" } else { "a row" };
             return Err(RowSearchError::UnknownColumn { rows });
         }
 
@@ -167,20 +162,20 @@ impl<'a> Search<'a> {
             return Err(RowSearchError::Unclear);
         }
 
-        if let (None, Some(unread_error)) = (&self.found, self.unread_error) {
-            return Err(RowSearchError::Row(unread_error));
+        if let (None, Some(unparsed_error)) = (&self.found, self.unparsed_error) {
+            return Err(RowSearchError::Row(unparsed_error));
         }
 
         Ok(match (self.first_page, self.found) {
             (None, found) => found.map_or(FoundRow::None, FoundRow::Row),
-            (Some(first), None) => FoundRow::EmptyPage(first.with_rows(Vec::new(), self.count)),
-            (Some(first), Some(row)) => FoundRow::Row(first.with_rows(vec![row], self.count)),
+            (Some(first), None) => FoundRow::EmptyPage(first.with_rows(Vec::new(), self.row_count)),
+            (Some(first), Some(row)) => FoundRow::Row(first.with_rows(vec![row], self.row_count)),
         })
     }
 
     /// Whether the only row may be the server's: the key is the value of any of its fields, or the key and the row's
     /// name are the short and the full form of one name, such as `web1` and `web1.example.net`.
-    fn resembles(&self, row: &Value) -> bool {
+    fn may_be_row_of_server(&self, row: &Value) -> bool {
         let key = normalize_key(self.key);
         let name = self.first_row_key.as_deref().unwrap_or_default();
         let is_short_for = |short: &str, full: &str| full.split('.').next() == Some(short);
@@ -199,26 +194,25 @@ fn mentions(value: &Value, key: &str) -> bool {
 }
 
 impl FirstPage {
-    /// The page as it would be if the search had returned only these of its `count` rows.
-    fn with_rows(mut self, rows: Vec<Value>, count: usize) -> Value {
-        if rows.len() == count {
-            return self.whole;
+    /// The page as it would be if the search had returned only these of its `row_count` rows.
+    fn with_rows(mut self, rows: Vec<Value>, row_count: usize) -> Value {
+        if rows.len() == row_count {
+            return self.whole_document;
         }
 
-        // `is_total` recognizes the fields in which APIs give the number of matches, such as `count` or `total`.
-        if let Value::Object(members) = &mut self.whole {
+        if let Value::Object(members) = &mut self.whole_document {
             for (_, total) in members.iter_mut().filter(|(name, _)| is_total(name)) {
                 *total = (rows.len() as u64).into();
             }
         }
 
-        let list = self.page.path.iter().try_fold(&mut self.whole, |value, name| match value {
+        let list = self.page.path.iter().try_fold(&mut self.whole_document, |value, name| match value {
             Value::Object(members) => members.get_mut(name),
             _ => None,
         });
         if let Some(list) = list {
             *list = rows.into();
         }
-        self.whole
+        self.whole_document
     }
 }

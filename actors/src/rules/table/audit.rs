@@ -5,9 +5,6 @@
 //!
 //! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`. It can
 //! be evaluated without a server, so that a cell such as `AMS` gets a warning.
-//!
-//! A `StepTemplate` is a parsed value with `${…}` expressions, and a `reply` is the output of a rule. A `Span` is the
-//! position of a row in the inventory's text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +30,7 @@ pub(in crate::rules) struct CellAudit {
     /// The problems found, each with the first row that has it.
     problems: BTreeMap<CellProblem, Span>,
     /// An expression uses all of `row`, and doesn't only compare it with null. The readers then have to keep all
-    /// columns, and not only those in `wanted`.
+    /// columns, and not only those in `read_columns`.
     pub reads_whole_row: bool,
 }
 
@@ -45,8 +42,7 @@ struct ColumnAudit {
     insertions: Vec<StepTemplate>,
     /// Cells on which the probes have run already.
     tried: Vec<Value>,
-    /// At least one row has this column.
-    exists: bool,
+    is_in_any_row: bool,
 }
 
 impl ColumnAudit {
@@ -79,7 +75,7 @@ impl CellAudit {
     }
 
     /// The columns that the rules refer to, in lower case.
-    pub(crate) fn wanted(&self) -> BTreeSet<String> {
+    pub(crate) fn read_columns(&self) -> BTreeSet<String> {
         self.columns.keys().map(|name| name.to_lowercase()).collect()
     }
 
@@ -109,8 +105,7 @@ impl CellAudit {
     /// Runs the probes on the cells of a row, except on those that it shares with an earlier one.
     pub(super) fn audit_row(&mut self, cells: &DecodedCells, row: Span, layout: &TableLayout) {
         for (name, cell) in cells {
-            // Rows can share a decoded cell. This is only true the first time that the cell is seen under this name.
-            if cell.begin_audit(name, layout) {
+            if cell.mark_audited(name, layout) {
                 self.audit_cell(name, &cell.value, row);
             }
         }
@@ -119,7 +114,7 @@ impl CellAudit {
     /// Runs the probes of the column `name` on one of its cells.
     pub(super) fn audit_cell(&mut self, name: &str, cell: &Value, row: Span) {
         let Some(column) = self.columns.get_mut(name) else { return };
-        column.exists = true;
+        column.is_in_any_row = true;
 
         if (column.probes.is_empty() && column.insertions.is_empty()) || column.tried.contains(cell) {
             return;
@@ -129,15 +124,15 @@ impl CellAudit {
         }
 
         let scope = Scope::known(Members::from([("row".to_owned(), Value::object([(name, cell.clone())]))]));
-        let misread = column.probes.iter().filter_map(|probe| examine(probe, &scope));
-        let refused = column.insertions.iter().filter_map(|reply| refusal(reply, &scope));
+        let misread = column.probes.iter().filter_map(|probe| run_probe(probe, &scope));
+        let refused = column.insertions.iter().filter_map(|reply| insertion_problem(reply, &scope));
         for cell_problem in misread.chain(refused) {
             self.problems.entry(cell_problem).or_insert(row);
         }
     }
 
     pub(super) fn warnings(self, text: &str) -> impl Iterator<Item = TableError> {
-        let missing = self.columns.into_iter().filter(|(_, column)| !column.exists).map(|(name, _)| {
+        let missing = self.columns.into_iter().filter(|(_, column)| !column.is_in_any_row).map(|(name, _)| {
             TableError::new(1, format!("no row has `{name}`, which the rules read"), "check its spelling")
         });
         let found =
@@ -161,15 +156,15 @@ fn reads_whole_row(template: &StepTemplate) -> bool {
 /// `${row.site}.${server.identity}` becomes `${row.site}.x`.
 fn parts_reading_column(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
     let references = template.references();
-    let own = references.iter().filter(|reference| column_of(reference) == Some(column)).count();
-    if own == 0 {
+    let own_references = references.iter().filter(|reference| column_of(reference) == Some(column)).count();
+    if own_references == 0 {
         return None;
     }
-    if own == references.len() {
+    if own_references == references.len() {
         return Some(template.clone());
     }
 
-    let or_word = |part: &StepTemplate| match parts_reading_column(part, column) {
+    let or_dummy_word = |part: &StepTemplate| match parts_reading_column(part, column) {
         Some(part) => part,
         None if part.references().is_empty() => part.clone(),
         None => StepTemplate::Literal("x".into()),
@@ -181,14 +176,14 @@ fn parts_reading_column(template: &StepTemplate, column: &str) -> Option<StepTem
                 .filter_map(|(name, part)| Some((name.clone(), parts_reading_column(part, column)?)));
             Some(StepTemplate::Object(kept.collect()))
         }
-        StepTemplate::Text(parts) => Some(StepTemplate::Text(parts.iter().map(or_word).collect())),
-        StepTemplate::List(parts) => Some(StepTemplate::List(parts.iter().map(or_word).collect())),
+        StepTemplate::Text(parts) => Some(StepTemplate::Text(parts.iter().map(or_dummy_word).collect())),
+        StepTemplate::List(parts) => Some(StepTemplate::List(parts.iter().map(or_dummy_word).collect())),
         _ => None,
     }
 }
 
 /// Why the one cell that `scope` has may not be inserted into this reply.
-fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
+fn insertion_problem(reply: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     // A probe reports a cell that can't be evaluated.
     reply.evaluate(scope).ok()?;
 
@@ -214,7 +209,7 @@ fn is_probe(template: &StepTemplate) -> bool {
     )
 }
 
-fn known(template: &StepTemplate, scope: &Scope) -> Option<Value> {
+fn evaluate_known(template: &StepTemplate, scope: &Scope) -> Option<Value> {
     template.evaluate(scope).ok()?.known().cloned()
 }
 
@@ -228,9 +223,9 @@ fn is_empty(value: &Value) -> bool {
 /// 2. The cell is empty in `try(row.column, DEFAULT)`, which yields the empty cell and not the default.
 /// 3. The probe can't be evaluated with this cell.
 /// 4. A comparison is false, although the cell looks like another spelling of the expected value.
-fn examine(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
+fn run_probe(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     let reference = *probe.references().first()?;
-    let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
+    let cell = evaluate_known(&StepTemplate::Reference(reference.clone()), scope)?;
 
     if let StepTemplate::Text(_) = probe {
         let what =
@@ -287,8 +282,8 @@ fn near_miss(arguments: &[StepTemplate], scope: &Scope) -> Option<String> {
         _ => return None,
     };
 
-    let cells = texts(&known(cells, scope)?);
-    let constants = texts(&known(constants, scope)?);
+    let cells = texts(&evaluate_known(cells, scope)?);
+    let constants = texts(&evaluate_known(constants, scope)?);
     constants.into_iter().find(|expected| cells.iter().any(|cell| may_mean(cell, expected)))
 }
 
@@ -297,9 +292,9 @@ fn texts(value: &Value) -> Vec<String> {
 }
 
 /// What this text means as a condition of a rule, if anything.
-fn flag(text: &str) -> Option<bool> {
+fn parse_flag(text: &str) -> Option<bool> {
     let call = StepTemplate::Call(StepFunction::CellFlag, vec![StepTemplate::Literal(text.into())]);
-    known(&call, &Scope::default())?.as_bool()
+    evaluate_known(&call, &Scope::default())?.as_bool()
 }
 
 /// Whether a cell that doesn't equal `expected` may be another spelling of it.
@@ -314,16 +309,16 @@ fn may_mean(cell: &str, expected: &str) -> bool {
 
     // Spreadsheets translate TRUE and FALSE, and people write `x`. So if the rule expects such an answer, any
     // word that we can't read as one is suspect. `no` is left out, because it is also a country code.
-    let is_same_answer = match flag(&cell) {
+    let is_same_answer = match parse_flag(&cell) {
         None => matches!(expected.as_str(), "true" | "false" | "yes"),
-        answer => answer == flag(&expected),
+        answer => answer == parse_flag(&expected),
     };
 
     // A file in another character encoding garbles only the letters beyond ASCII, so compare the others.
-    let is_recoded =
+    let differs_only_in_encoding =
         !expected.is_ascii() && unaccented(&expected).len() > 1 && unaccented(&cell) == unaccented(&expected);
 
-    cell == expected || is_same_number || is_same_answer || is_recoded
+    cell == expected || is_same_number || is_same_answer || differs_only_in_encoding
 }
 
 /// Only the ASCII letters and digits that have no accent. macOS writes an accent after its letter.

@@ -3,9 +3,6 @@
 //!
 //! Rows share a [`DecodedCell`] if they inherit it from an Ansible group, or if they repeat its text, as YAML aliases
 //! and the output of `ansible-inventory --list` do. The cache of repeated texts is bounded.
-//!
-//! To *audit* a cell (`audit.rs`) is to try the rules' expressions on it while the inventory is read, in order to warn
-//! about values that they would fail on or misread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,9 +45,9 @@ impl DecodedCell {
         })
     }
 
-    /// Notes that the cell is audited under this name. Returns false if it has been before.
-    pub(crate) fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
-        let is_lower_case = layout.wanted.contains(name);
+    /// Returns false if the cell has been audited under this name before.
+    pub(crate) fn mark_audited(&self, name: &str, layout: &TableLayout) -> bool {
+        let is_lower_case = layout.read_columns.contains(name);
         let mark = if is_lower_case { &self.is_audited_in_lower_case } else { &self.is_audited_as_written };
         !mark.swap(true, Ordering::Relaxed)
     }
@@ -67,13 +64,13 @@ pub(super) fn into_members(cells: DecodedCells) -> Members {
 
 /// The large cells of recent rows. Each is found by its `Member`: the field's name, and the JSON text of its value.
 #[derive(Default)]
-pub(super) struct RecentCells<'t> {
+pub(super) struct CellCache<'t> {
     cells: BTreeMap<Member<'t>, Arc<DecodedCell>>,
     /// The length of their texts, in bytes.
     length: usize,
 }
 
-impl<'t> RecentCells<'t> {
+impl<'t> CellCache<'t> {
     /// Calls `decode` with the text of the field, unless an earlier row had the same name and text.
     pub(crate) fn get_or_decode(
         &mut self,

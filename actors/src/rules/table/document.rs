@@ -5,32 +5,28 @@
 //!
 //! A row with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
 //!
-//! `note_unread` and `unread.add_pattern` mark text that may name a server without giving it a row. If such a server
-//! has no other row, its lookup fails too.
-//!
 //! YAML is converted to JSON before it gets here, so this file also handles the typical mistakes in YAML. A *key* is
 //! the value by which a row is found, usually a server's name. It is in the column `layout.column`, or else in the
-//! first of the usual `KEY_COLUMNS` that the row has. `requested` is the key that an HTTP lookup has asked for, and is
-//! `None` for a file.
+//! first of the usual `KEY_COLUMNS` that the row has.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quartermaster_kit::provider::Value;
 
-use super::decoded::{DecodedCell, DecodedCells, RecentCells, into_members};
+use super::decoded::{DecodedCell, DecodedCells, CellCache, into_members};
 use super::index::{EntryKind, RowDefect, Span};
 use super::json::{self, Member, Repeats};
 use super::page::{self, Page};
 use super::spreadsheet::is_host_name;
 use super::{KEY_COLUMNS, TableError, TableFormat, TableLayout, TableReader};
 
-const SHAPES: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
+const SHAPE_HELP: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
 
 impl<'t> TableReader<'t> {
-    /// Adds the rows of one top-level value. The text has `count` of these: several for JSON Lines or for
+    /// Adds the rows of one top-level value. The text has `document_count` of these: several for JSON Lines or for
     /// pages that were appended to each other.
-    pub(super) fn add_document(&mut self, document: &'t str, count: usize) -> Result<(), TableError> {
+    pub(super) fn add_document(&mut self, document: &'t str, document_count: usize) -> Result<(), TableError> {
         let Some(object) = json::members(document) else { return self.add_rows(document) };
 
         // `found` is the path and the text of the rows within a page. The section `lookup` can rule out a page: with
@@ -67,8 +63,8 @@ impl<'t> TableReader<'t> {
 
         // The object is not a page. So it is one row of several, the HTTP response for one key, or a file's map of
         // rows.
-        match self.requested {
-            _ if count > 1 => self.add_row(None, document),
+        match self.http_lookup_key {
+            _ if document_count > 1 => self.add_row(None, document),
             Some(key) => self.add_response(key, document, &object)?,
             None => self.add_map(document, &object),
         }
@@ -93,8 +89,8 @@ impl<'t> TableReader<'t> {
         }
 
         // If the rules name the column of keys, go by that, so that the row of another server doesn't match.
-        let names_itself = self.layout.column.is_some() && self.key_of(object).is_some();
-        self.add_row(if names_itself { None } else { Some(key) }, document);
+        let has_own_key = self.layout.column.is_some() && self.key_of(object).is_some();
+        self.add_row(if has_own_key { None } else { Some(key) }, document);
         Ok(())
     }
 
@@ -107,7 +103,7 @@ impl<'t> TableReader<'t> {
         } else if let Some(object) = json::members(rows) {
             self.add_map(rows, &object);
         } else if rows != "null" {
-            return Err(self.error(rows, "the rows are not a JSON object or list", SHAPES));
+            return Err(self.error(rows, "the rows are not a JSON object or list", SHAPE_HELP));
         }
         Ok(())
     }
@@ -116,8 +112,8 @@ impl<'t> TableReader<'t> {
     fn add_map(&mut self, map: &'t str, object: &[Member<'t>]) {
         // PowerShell writes a list of one row as that row. In a real map of rows, most values are objects.
         let rows = object.iter().filter(|(_, json)| json.starts_with('{')).count();
-        // `requested` is the one key that an HTTP lookup has asked for, so a single row is likely then.
-        let may_be_row = self.requested.is_some() || rows * 2 < object.len();
+        // An HTTP lookup asks for one key, so a single row is likely then.
+        let may_be_row = self.http_lookup_key.is_some() || rows * 2 < object.len();
         if may_be_row && self.key_of(object).is_some() {
             return self.add_row(None, map);
         }
@@ -129,7 +125,7 @@ impl<'t> TableReader<'t> {
 
     /// Audits and indexes one row. Without `key`, the key is taken from the row's own key column.
     fn add_row(&mut self, key: Option<&str>, row: &'t str) {
-        self.count += 1;
+        self.row_count += 1;
         self.last_row = Span::of(row, self.text);
 
         let Some(object) = json::members(row) else {
@@ -140,7 +136,7 @@ impl<'t> TableReader<'t> {
             return self.add(key.or(own_key.as_deref()).unwrap_or_default(), row, kind);
         };
 
-        let kind = match wanted_cells(&object, self.layout, &mut self.recent) {
+        let kind = match cells_read_by_rules(&object, self.layout, &mut self.cell_cache) {
             Ok(cells) => {
                 // Collect warnings about values that the rules may misread.
                 self.audit.audit_row(&cells, self.last_row, self.layout);
@@ -161,7 +157,7 @@ impl<'t> TableReader<'t> {
     pub(super) fn note_nested_hosts(&mut self, members: &[Member<'_>], row: &str) {
         for (name, json) in members {
             if (json.starts_with('{') || *json == "null") && is_host_name(name) {
-                self.unread.add_pattern(name, Span::of(row, self.text));
+                self.unparsed.add_pattern(name, Span::of(row, self.text));
             }
         }
     }
@@ -173,7 +169,7 @@ impl<'t> TableReader<'t> {
     fn add_under_own_key(&mut self, row: &'t str, object: &[Member<'t>], kind: EntryKind) {
         let (column, key) = self.key_of(object).unwrap_or_default();
         let named = object.iter().filter(|(name, _)| !column.is_empty() && name.eq_ignore_ascii_case(column));
-        let others: Vec<_> =
+        let conflicting_keys: Vec<_> =
             named.filter_map(|(_, json)| json::scalar(json)).filter(|other| *other != key).collect();
 
         // If the row has several of the usual key columns, we may have guessed the wrong one. A server that is only
@@ -181,12 +177,12 @@ impl<'t> TableReader<'t> {
         let is_guessed = self.layout.column.is_none();
         for other in KEY_COLUMNS.into_iter().filter(|other| is_guessed && *other != column) {
             if let Some(cell) = json::at(object, other).filter(|cell| cell.starts_with('"')) {
-                self.note_unread(cell);
+                self.mark_unparsed(cell);
             }
         }
 
-        let kind = if others.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
-        for key in others.iter().chain([&key]) {
+        let kind = if conflicting_keys.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
+        for key in conflicting_keys.iter().chain([&key]) {
             self.add(key, row, kind);
         }
     }
@@ -202,18 +198,17 @@ impl<'t> TableReader<'t> {
     }
 }
 
-/// The cells that rules refer to. As in CSV, they also have their names in lower case.
-fn wanted_cells<'t>(
+/// As in CSV, the cells also have their names in lower case.
+fn cells_read_by_rules<'t>(
     row: &[Member<'t>],
     layout: &TableLayout,
-    recent: &mut RecentCells<'t>,
+    cell_cache: &mut CellCache<'t>,
 ) -> Result<DecodedCells, RowDefect> {
     let mut cells = DecodedCells::new();
-    for member in row.iter().filter(|(name, _)| layout.wants(name)) {
+    for member in row.iter().filter(|(name, _)| layout.rules_read(name)) {
         let (name, _) = member;
-        // `recent` caches large values that several rows repeat. `Refuse` makes it a defect if an object within the
-        // cell has different values for one name.
-        let cell = recent
+        // It is a defect if an object within the cell has different values for one name.
+        let cell = cell_cache
             .get_or_decode(member, |text| json::value(text, Repeats::Refuse).map(DecodedCell::plain))?;
         if cells.get(&**name).is_some_and(|earlier| earlier.value != cell.value) {
             return Err(RowDefect::RepeatedMember);
@@ -227,7 +222,7 @@ fn wanted_cells<'t>(
 
 /// Copies the cells that rules refer to under their names in lower case, so that `row.site` finds `Site`.
 pub(super) fn add_lower_case<T: Clone>(cells: &mut BTreeMap<String, T>, layout: &TableLayout) {
-    for wanted in &layout.wanted {
+    for wanted in &layout.read_columns {
         if !cells.contains_key(wanted)
             && let Some((_, value)) = cells.iter().find(|(name, _)| name.trim().to_lowercase() == *wanted)
         {
@@ -239,14 +234,14 @@ pub(super) fn add_lower_case<T: Clone>(cells: &mut BTreeMap<String, T>, layout: 
 /// Decodes a row. Anything but an object, such as the null of a bare name, gives a row without cells.
 pub(super) fn row(text: &str, layout: &TableLayout) -> Result<Value, RowDefect> {
     // Aliases of YAML can make a row huge, and cells that nobody reads must not fail their server. So only the cells
-    // that rules refer to are decoded, unless the rules use the row as a whole (`wants_all`).
-    if text.len() > json::MAX_VALUE && !layout.wants_all {
+    // that rules refer to are decoded, unless the rules use the row as a whole (`reads_whole_row`).
+    if text.len() > json::MAX_VALUE && !layout.reads_whole_row {
         let members = json::members(text).unwrap_or_default();
-        let cells = wanted_cells(&members, layout, &mut RecentCells::default())?;
+        let cells = cells_read_by_rules(&members, layout, &mut CellCache::default())?;
         return Ok(into_members(cells).into());
     }
 
-    // `wanted_cells` has already refused conflicting repetitions in the cells that rules read.
+    // `cells_read_by_rules` has already refused conflicting repetitions in the cells that rules read.
     let Value::Object(mut cells) = json::value(text, Repeats::LastCounts)? else { return Ok(Value::empty()) };
     add_lower_case(&mut cells, layout);
     Ok(cells.into())

@@ -5,8 +5,7 @@
 //! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
 //! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
 //!
-//! A row's *key* is the value by which it is found, usually a server's name. The table's index has an *entry* for each
-//! place where a key occurs, and `TableLayout` is what the rules say about the file, such as its format and key column.
+//! A row's *key* is the value by which it is found, usually a server's name.
 //!
 //! The audit (`audit.rs`) adds warnings about values that the rules may misread, and about columns that no row has.
 
@@ -47,16 +46,15 @@ pub(crate) struct RowError {
 }
 
 impl TableFile {
-    /// Returns `None` after an error, which is in `faults`. `seen` collects the files that were read, so that
-    /// a change of them can be noticed.
+    /// Returns `None` after an error, which is in `faults`.
     pub(crate) fn read(
         path: &Path,
         layout: &TableLayout,
         mut audit: CellAudit,
         faults: &mut Faults,
-        seen: &mut TrackedFiles,
+        tracked_files: &mut TrackedFiles,
     ) -> Option<Self> {
-        seen.add(path);
+        tracked_files.add(path);
         let text = read_text(path, MAX_FILE, faults)?;
 
         let mut format = layout.format.unwrap_or_else(|| format_of(path, &text));
@@ -81,7 +79,7 @@ impl TableFile {
             }
         };
         if let RowDecoder::Ansible(inventory) = &mut table.decoder {
-            inventory.read_vars_directories(path, &table.index, layout, faults, seen);
+            inventory.read_vars_directories(path, &table.index, layout, faults, tracked_files);
         }
 
         let mut warnings = table.defects(&mut audit);
@@ -146,9 +144,8 @@ impl TableError {
 impl Table {
     /// Refuses what a failed export from an API leaves: only some of the pages, or JSON that contains no rows.
     fn require_complete(self) -> Result<Self, TableError> {
-        // `page` is the pagination data of the last page in the file, and `count` is the number of rows that were read.
         if let Some(page) = &self.page
-            && (page.next.is_some() || page.total.is_some_and(|total| total > self.count))
+            && (page.next.is_some() || page.total.is_some_and(|total| total > self.row_count))
         {
             let help = "append the other pages to the file, or use `lookup.url`";
             return Err(TableError::new(1, "the file contains only some pages of a paginated list", help));
@@ -158,7 +155,7 @@ impl Table {
         // empty list is a valid inventory.
         let entries = self.index.entries();
         let has_row = entries.iter().any(|entry| entry.kind != EntryKind::Defect(RowDefect::NotAMap));
-        if has_row || self.count == 0 || !matches!(self.decoder, RowDecoder::Json) {
+        if has_row || self.row_count == 0 || !matches!(self.decoder, RowDecoder::Json) {
             return Ok(self);
         }
 
@@ -177,9 +174,9 @@ impl Table {
         let may_be_asked = |key: &&str| {
             !self.layout.key_depends_only_on_name || Identity::parse(&normalize_key(key)).is_ok()
         };
-        // Only doubtful keys need a closer look: all except those with exactly one valid, plain row. An Ansible host
-        // is never a plain row, so every host is examined, which also audits its variables.
-        let keys = self.index.doubtful_keys().filter(may_be_asked);
+        // A key with exactly one valid, plain row needs no closer look. An Ansible host is never a plain row, so every
+        // host is examined, which also audits its variables.
+        let keys = self.index.keys_to_examine().filter(may_be_asked);
 
         let mut hosts = match &self.decoder {
             RowDecoder::Ansible(inventory) => Some(HostRows::for_audit(inventory, self)),

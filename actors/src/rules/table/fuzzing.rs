@@ -21,7 +21,7 @@ const DECODED_ROWS: usize = 20;
 pub fn fuzz_inventory(bytes: &[u8]) {
     let Some((choice, bytes)) = bytes.split_first() else { return };
     let Some(format) = FORMATS.get(usize::from(choice / 2) % FORMATS.len()) else { return };
-    let requested = choice.is_multiple_of(2).then_some(SERVER);
+    let http_lookup_key = choice.is_multiple_of(2).then_some(SERVER);
     let Ok(text) = std::str::from_utf8(bytes) else { return };
 
     // The layout of rules that look servers up by name, and read both the column `site` and the whole row.
@@ -29,14 +29,14 @@ pub fn fuzz_inventory(bytes: &[u8]) {
         format: None,
         rows: None,
         column: None,
-        wanted: ["site".to_owned()].into(),
-        wants_all: true,
+        read_columns: ["site".to_owned()].into(),
+        reads_whole_row: true,
         key_depends_only_on_name: true,
         has_key_in_path: false,
     };
 
     let text = Zeroizing::new(text.to_owned());
-    if let Ok(table) = Table::parse(text, *format, requested, &layout, &mut CellAudit::default()) {
+    if let Ok(table) = Table::parse(text, *format, http_lookup_key, &layout, &mut CellAudit::default()) {
         look_up_rows(&table);
     }
 }
@@ -51,5 +51,5 @@ fn look_up_rows(table: &Table) {
     // Any result is fine, as long as it doesn't panic.
     drop(table.row(&[SERVER]));
     drop(table.last_row());
-    drop(table.whole());
+    drop(table.whole_document());
 }

@@ -171,7 +171,7 @@ impl RowIndex {
 
     /// The keys that `file.rs` checks for errors, in the order of the text. These are all keys except those that
     /// certainly have exactly one entry, of the kind `Row`.
-    pub(crate) fn doubtful_keys(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn keys_to_examine(&self) -> impl Iterator<Item = &str> {
         let mut positions = Vec::new();
         for run in self.hashes.chunk_by(|one, other| one.hash == other.hash) {
             // Different keys can have the same hash. Each is listed once.

@@ -1,15 +1,14 @@
 //! The one reader of inventories, which `lookup` uses for files and for HTTP responses. See docs/inventories.md.
 //!
-//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it. A `Span` is a
-//! position in that text.
+//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it.
 //!
-//! The rules may shut unknown servers down. So a server only counts as unknown if no *unread* part of the text may be
+//! The rules may shut unknown servers down. So a server only counts as unknown if no *unparsed* part of the text may be
 //! about it: a part that was skipped or may have been misread, such as a row without a name. Otherwise, its lookup
 //! fails.
 //!
 //! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of an Ansible inventory.
 //! `yaml` is converted to JSON first. `file` reads a table from disk and reports its problems. A *page* is the object
-//! in which an API wraps its rows, with fields such as their total. The *layout* comes from the rules.
+//! in which an API wraps its rows, with fields such as their total.
 
 mod ansible;
 mod audit;
@@ -34,14 +33,14 @@ use zeroize::Zeroizing;
 
 use self::ansible::{AnsibleInventory, HostRows};
 pub(super) use self::audit::CellAudit;
-use self::decoded::RecentCells;
+use self::decoded::CellCache;
 pub(super) use self::file::{RowError, TableFile};
 pub use self::fuzzing::fuzz_inventory;
 pub(super) use self::index::normalize_key;
 use self::index::{Entry, EntryKind, RowDefect, RowIndex, Span};
 pub(super) use self::page::{Page, Unmatched, is_total};
 use self::spreadsheet::Spreadsheet;
-use self::unread::UnreadParts;
+use self::unread::UnparsedParts;
 
 /// Without `lookup.column`, the first of these columns has the keys.
 const KEY_COLUMNS: [&str; 7] = ["identity", "fqdn", "hostname", "host name", "host", "server", "name"];
@@ -67,9 +66,8 @@ pub(super) struct TableLayout {
     /// The column with the keys.
     pub column: Option<String>,
     /// The columns that rules refer to, in lower case.
-    pub wanted: BTreeSet<String>,
-    /// Whether the rules also use the row as a whole.
-    pub wants_all: bool,
+    pub read_columns: BTreeSet<String>,
+    pub reads_whole_row: bool,
     /// Whether the keys come from the names of servers.
     pub key_depends_only_on_name: bool,
     /// Whether the key is in the path of the URL, as opposed to being a search term in its query.
@@ -77,14 +75,12 @@ pub(super) struct TableLayout {
 }
 
 impl TableLayout {
-    /// Whether a rule refers to this column.
-    fn wants(&self, column: &str) -> bool {
-        self.wanted.contains(&column.trim().to_lowercase())
+    fn rules_read(&self, column: &str) -> bool {
+        self.read_columns.contains(&column.trim().to_lowercase())
     }
 
-    /// Whether decoded rows must include this column.
-    fn keeps(&self, column: &str) -> bool {
-        self.wants_all || self.wants(column)
+    fn must_decode(&self, column: &str) -> bool {
+        self.reads_whole_row || self.rules_read(column)
     }
 }
 
@@ -116,37 +112,33 @@ struct RemarkedRows {
 struct TableReader<'t> {
     text: &'t str,
     layout: &'t TableLayout,
-    /// The lookup key, if the text is an HTTP response. `None` for a file.
-    requested: Option<&'t str>,
+    /// `None` for a file.
+    http_lookup_key: Option<&'t str>,
     /// Collects warnings about values that the rules may misread.
     audit: &'t mut CellAudit,
-    /// A cache of large values that several rows repeat, so that each is decoded once.
-    recent: RecentCells<'t>,
+    cell_cache: CellCache<'t>,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
-    unread: UnreadParts,
+    unparsed: UnparsedParts,
     page: Option<Page>,
-    count: usize,
+    row_count: usize,
     last_row: Span,
 }
 
 impl TableReader<'_> {
     /// Indexes a row under this key. Here and below, `row` is a slice of the text.
-    ///
-    /// `kind` says whether it is an ordinary `Row`, has a `Defect`, is a `Quoted` line inside a CSV cell, or lists a
-    /// host as a `Member` of an Ansible group.
     fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
         if key.trim().is_empty() {
             self.remark(row, NO_NAME);
-            self.note_unread(row);
+            self.mark_unparsed(row);
         } else {
             self.index.add(key, Span::of(row, self.text), kind);
         }
     }
 
     /// Notes a part of the text in which a server may be listed without being found.
-    fn note_unread(&mut self, part: &str) {
-        self.unread.add(Span::of(part, self.text));
+    fn mark_unparsed(&mut self, part: &str) {
+        self.unparsed.add(Span::of(part, self.text));
     }
 
     fn remark(&mut self, row: &str, remark: Remark) {
@@ -183,12 +175,12 @@ pub(super) struct Table {
     decoder: RowDecoder,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
-    unread: UnreadParts,
+    unparsed: UnparsedParts,
     last_row: Span,
     /// What an API has said around the rows. If the text has several pages, this is the last one.
     pub page: Option<Page>,
     /// The number of rows, also of those without a key.
-    pub count: usize,
+    pub row_count: usize,
 }
 
 impl Table {
@@ -202,32 +194,31 @@ impl Table {
         Self::parse(text, format, Some(key), layout, &mut CellAudit::default())
     }
 
-    /// `requested` is the lookup key if the text is an HTTP response, and `None` for a file.
     fn parse(
         text: Zeroizing<String>,
         format: TableFormat,
-        requested: Option<&str>,
+        http_lookup_key: Option<&str>,
         layout: &TableLayout,
         audit: &mut CellAudit,
     ) -> Result<Self, TableError> {
-        let (text, syntax) = convert(text, format, layout)?;
-        let is_empty = text.trim().is_empty() || (requested.is_none() && text.trim() == "null");
+        let (text, syntax) = normalize_format(text, format, layout)?;
+        let is_empty = text.trim().is_empty() || (http_lookup_key.is_none() && text.trim() == "null");
         if is_empty {
-            let what = if requested.is_some() { "the body is empty" } else { "the file is empty" };
+            let what = if http_lookup_key.is_some() { "the body is empty" } else { "the file is empty" };
             return Err(TableError::new(1, what, "see docs/inventories.md"));
         }
 
         let mut reader = TableReader {
             text: &text,
             layout,
-            requested,
+            http_lookup_key,
             audit,
-            recent: RecentCells::default(),
+            cell_cache: CellCache::default(),
             index: RowIndex::default(),
             remarks: BTreeMap::new(),
-            unread: UnreadParts::default(),
+            unparsed: UnparsedParts::default(),
             page: None,
-            count: 0,
+            row_count: 0,
             last_row: Span::default(),
         };
         let decoder = match syntax {
@@ -243,11 +234,10 @@ impl Table {
             }
         };
 
-        let TableReader { mut index, recent, remarks, unread, page, count, last_row, .. } = reader;
-        drop(recent);
-        // Sorts the index for searching.
+        let TableReader { mut index, cell_cache, remarks, unparsed, page, row_count, last_row, .. } = reader;
+        drop(cell_cache);
         index.finish();
-        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unread, last_row, page, count })
+        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unparsed, last_row, page, row_count })
     }
 
     /// The columns, if all rows have the same.
@@ -259,7 +249,7 @@ impl Table {
         self.index.entries().iter().map(|entry| self.index.key(entry))
     }
 
-    /// The row that has one of these keys. `None` only if no unread part may be about them.
+    /// The row that has one of these keys. `None` only if no unparsed part may be about them.
     pub(super) fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         match self.listed_row(keys)? {
             None => self.confirm_absent(keys).map(|()| None),
@@ -269,7 +259,7 @@ impl Table {
 
     /// Fails if a part of the text that could not be read may be about one of these keys.
     pub(crate) fn confirm_absent(&self, keys: &[&str]) -> Result<(), TableError> {
-        self.unread.confirm_absent(keys, &self.text)
+        self.unparsed.confirm_absent(keys, &self.text)
     }
 
     /// Whether some of the supposed rows are not objects, which suggests that they are the cells of a single row.
@@ -293,7 +283,7 @@ impl Table {
         Ok(Some(row))
     }
 
-    /// The last row of JSON, whatever its key. Like `whole`, this is for rules that read an API's page themselves,
+    /// The last row of JSON, whatever its key. Like `whole_document`, this is for rules that read an API's page themselves,
     /// and rely on its search to have found the server.
     pub(crate) fn last_row(&self) -> Option<Value> {
         document::row(self.last_row.within(&self.text), &self.layout).ok()
@@ -303,8 +293,7 @@ impl Table {
         matches!(self.decoder, RowDecoder::Json) && self.text.trim_start().starts_with('[')
     }
 
-    /// All JSON as one value.
-    pub(super) fn whole(&self) -> Option<Value> {
+    pub(super) fn whole_document(&self) -> Option<Value> {
         document::row(self.text.trim(), &self.layout).ok()
     }
 
@@ -353,7 +342,7 @@ impl Table {
 }
 
 /// Turns YAML into JSON, and recognizes the inventories of Ansible.
-fn convert(
+fn normalize_format(
     text: Zeroizing<String>,
     format: TableFormat,
     layout: &TableLayout,
@@ -365,7 +354,6 @@ fn convert(
         TableFormat::Ansible if !ansible::is_yaml(&text) => Ok((text, Syntax::AnsibleIni)),
         TableFormat::Ansible => Ok((ansible::to_json(text)?, Syntax::AnsibleJson)),
         TableFormat::Yaml => {
-            // `as_written` keeps values such as `no` and `1.10` as text.
             let json = yaml::to_json(&text, yaml::as_written)?;
             if !ansible::is_inventory(&json, layout) {
                 return Ok((json, Syntax::Json));

@@ -2,16 +2,10 @@
 //! pages. `document.rs` finds the rows with it, and HTTP lookups follow the pagination.
 //!
 //! An inventory may answer with the row of one server, or with a page such as `{"count": 1, "results": […]}`. No
-//! standard tells them apart, so this file goes by common names, and by the fields that the rules read
-//! (`layout.wants`). A response that may be either is `Unmatched::Unclear`, which fails the lookup unless a row
-//! matches.
+//! standard tells them apart, so this file goes by common names, and by the fields that the rules read. A response that
+//! may be either is `Unmatched::Unclear`, which fails the lookup unless a row matches.
 //!
 //! The *envelope* is the fields that describe the response itself. Values are slices of JSON text.
-//!
-//! `layout` also has the settings `lookup.rows` (the path of the list) and `lookup.column` (the column with the
-//! keys), and `has_key_in_path`: the URL addresses one server, instead of searching for it in the query. A `Member`
-//! is the name and the JSON of a field, and `json::at` finds a field by its dotted path, ignoring case.
-//! `KEY_COLUMNS` are the usual names of the column with a server's name, such as `fqdn`, `hostname` and `name`.
 
 use std::borrow::Cow;
 
@@ -20,15 +14,14 @@ use super::{KEY_COLUMNS, TableLayout};
 
 // Names are compared in lower case, and by their letters only.
 
-/// Usual names of the list.
-const LISTS: &str = "results result data items records rows entries objects value values content hits response \
+const USUAL_LIST_NAMES: &str = "results result data items records rows entries objects value values content hits response \
                      hosts devices nodes servers";
-/// Those of [`LISTS`] that the row of a server may have too.
-const AMBIGUOUS_LISTS: &str = "hosts devices nodes servers";
-/// Usual lists in the row of a server.
-const OWN_LISTS: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
+/// Those of [`USUAL_LIST_NAMES`] that the row of a server may have too.
+const AMBIGUOUS_LIST_NAMES: &str = "hosts devices nodes servers";
+/// Lists that the row of a server usually has.
+const SERVER_LIST_NAMES: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
 /// Names of the number of matches, the most exact first. Foreman's `total` counts all hosts.
-const TOTALS: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
+const TOTAL_NAMES: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
 /// Fields in which the total may be.
 const TOTAL_PLACES: [&str; 4] = ["meta", "pagination", "paging", "meta.pagination"];
 /// Other fields that describe a response, and not a server.
@@ -37,7 +30,7 @@ const ENVELOPE: &str = "next previous prev page pages perpage pagesize limit off
                         success ok code message msg detail error errors found took kind apiversion odatacontext \
                         odatanextlink";
 /// Paths of the address of the next page, or of another sign that there is one.
-const NEXT: [&str; 12] = [
+const NEXT_PAGE_PATHS: [&str; 12] = [
     "next",
     "links.next",
     "links.next.href",
@@ -93,8 +86,8 @@ impl Unmatched {
     /// the URL addresses one server.
     fn of_guess(object: &[Member<'_>], path: &[String], rows: &str, layout: &TableLayout) -> Self {
         let list = path.last().map_or("", String::as_str);
-        let is_usual = is_among(list, LISTS);
-        let is_counted = total(object).is_some();
+        let has_usual_name = is_among(list, USUAL_LIST_NAMES);
+        let has_total = total(object).is_some();
 
         // Something beside the list, within a wrapper such as `data`, may describe the server.
         let inner =
@@ -103,12 +96,12 @@ impl Unmatched {
         let neighbours =
             || parent.iter().map(|(name, _)| name).filter(|name| *name != list && !is_total(name));
         // The list may be one value (a *cell*) in the server's own row, and not a list of rows.
-        let may_be_cell = !is_usual || is_among(list, AMBIGUOUS_LISTS);
+        let may_be_cell = !has_usual_name || is_among(list, AMBIGUOUS_LIST_NAMES);
         // A neighbor may describe the server if it is no envelope field. Beside a list that may be a cell, and without
         // a total, even an envelope field such as `status` may.
-        let may_describe_server = neighbours().any(|name| !is_envelope(name) || (may_be_cell && !is_counted));
+        let may_describe_server = neighbours().any(|name| !is_envelope(name) || (may_be_cell && !has_total));
         // The rules refer to the list or its wrapper, as in `row.devices`.
-        let is_read = path.first().is_some_and(|first| layout.wants(first));
+        let is_read = path.first().is_some_and(|first| layout.rules_read(first));
 
         // `{"count": 0, "results": []}` has found nothing. `{"status": "active", "devices": []}` is the server's row if
         // the rules read `row.devices`, and is unclear otherwise.
@@ -124,7 +117,7 @@ impl Unmatched {
         // The operator has named the key column, so rows are expected. Doubt only remains for a list with an unusual
         // name and no host names, beside fields that may describe the server.
         if layout.column.is_some() {
-            return if is_usual || has_hosts || !may_describe_server {
+            return if has_usual_name || has_hosts || !may_describe_server {
                 Self::UnknownServer
             } else {
                 Self::Unclear
@@ -134,7 +127,7 @@ impl Unmatched {
         // The URL is a search, so the list is taken as its result if the name or a total says so. The exception is a
         // list such as `[{"name": "rack", "value": "r1"}]`, which may be the parameters of the server that was found.
         if !layout.has_key_in_path {
-            let is_result = !may_be_cell || (is_counted && !may_describe_server);
+            let is_result = !may_be_cell || (has_total && !may_describe_server);
             return if is_result && (has_hosts || !are_parameters(rows)) {
                 Self::UnknownServer
             } else {
@@ -144,7 +137,7 @@ impl Unmatched {
 
         // The URL addresses one server, so `{"nics": […]}` is that server's row. A list with a usual name may still be
         // a search that has found other servers: if the rules don't read it, or if it has a total and host names.
-        let may_be_search = is_usual && (!is_read || (is_counted && has_hosts));
+        let may_be_search = has_usual_name && (!is_read || (has_total && has_hosts));
         if may_be_search { Self::Unclear } else { Self::OwnRow }
     }
 }
@@ -170,10 +163,10 @@ fn names_a_host(rows: &str) -> bool {
 impl Page {
     pub(super) fn new(object: &[Member<'_>], path: Vec<String>, rows: &str, layout: &TableLayout) -> Self {
         let text = |path: &str| json::scalar(json::at(object, path)?);
-        let next = NEXT.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
+        let next = NEXT_PAGE_PATHS.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
 
         let is_structure = |name: &str| is_total(name) || path.first().is_some_and(|first| first == name);
-        let is_read = object.iter().any(|(name, _)| layout.wants(name) && is_structure(name));
+        let is_read = object.iter().any(|(name, _)| layout.rules_read(name) && is_structure(name));
 
         Self {
             total: total(object).or_else(|| {
@@ -199,7 +192,7 @@ fn is_among(name: &str, names: &str) -> bool {
 }
 
 pub(in crate::rules) fn is_total(name: &str) -> bool {
-    is_among(name, TOTALS)
+    is_among(name, TOTAL_NAMES)
 }
 
 fn is_envelope(name: &str) -> bool {
@@ -207,7 +200,7 @@ fn is_envelope(name: &str) -> bool {
 }
 
 fn total(object: &[Member<'_>]) -> Option<usize> {
-    TOTALS.split(' ').find_map(|known| {
+    TOTAL_NAMES.split(' ').find_map(|known| {
         let (_, value) = object.iter().find(|(name, _)| is_among(name, known))?;
         json::scalar(value)?.parse().ok()
     })
@@ -248,16 +241,16 @@ fn find_below<'t>(
 
     let content: Vec<_> = object.iter().filter(|(name, _)| !is_envelope(name)).collect();
     let lists = content.iter().filter(|(_, json)| is_list_of_maps(json)).count();
-    let is_counted = total(object).is_some();
+    let has_total = total(object).is_some();
 
     for (name, json) in &content {
-        let is_usual = is_among(name, LISTS);
-        let is_row = looks_like_row(object, name, is_counted, layout);
-        let is_alone = content.len() == 1 && !is_row;
+        let has_usual_name = is_among(name, USUAL_LIST_NAMES);
+        let is_row = looks_like_row(object, name, has_total, layout);
+        let is_only_content = content.len() == 1 && !is_row;
 
         // A wrapper, such as `data` in `{"data": {"hosts": […]}}`.
-        if is_usual
-            && is_alone
+        if has_usual_name
+            && is_only_content
             && let Some(inner) = json::members(json)
         {
             let (mut path, rows) = find_below(&inner, layout, depth + 1)?;
@@ -272,17 +265,17 @@ fn find_below<'t>(
         // 4. A list beside a total must have a usual name, or be the only list.
         // 5. A list without a total must be all of the content. At the top and under an unusual name, it is still taken
         //    as a cell if it is empty or the rules read it.
-        let is_page = if is_among(name, OWN_LISTS) {
+        let is_page = if is_among(name, SERVER_LIST_NAMES) {
             false
         } else if !is_list_of_maps(json) {
-            is_usual && is_counted && !is_row && is_empty(json)
+            has_usual_name && has_total && !is_row && is_empty(json)
         } else if name == "results" {
-            is_counted || content.len() == 1 || !is_row
-        } else if is_counted {
-            !is_row && (is_usual || lists == 1)
+            has_total || content.len() == 1 || !is_row
+        } else if has_total {
+            !is_row && (has_usual_name || lists == 1)
         } else {
-            let may_be_cell = layout.wants(name) || is_empty(json);
-            is_alone && (is_usual || depth > 1 || !may_be_cell)
+            let may_be_cell = layout.rules_read(name) || is_empty(json);
+            is_only_content && (has_usual_name || depth > 1 || !may_be_cell)
         };
         if is_page {
             return Some((vec![name.to_string()], *json));
@@ -292,11 +285,11 @@ fn find_below<'t>(
 }
 
 /// Whether the object looks like a row that merely has the field `list`: it names a server, or the rules read another
-/// of its fields. `is_counted` says that it has a total.
-fn looks_like_row(object: &[Member<'_>], list: &str, is_counted: bool, layout: &TableLayout) -> bool {
+/// of its fields.
+fn looks_like_row(object: &[Member<'_>], list: &str, has_total: bool, layout: &TableLayout) -> bool {
     // A page and its rows may both have a `status`, but a server may also have a `status` and `devices`.
-    let may_be_own_list = !is_counted && (!is_among(list, LISTS) || is_among(list, AMBIGUOUS_LISTS));
-    let is_cell = |name: &str| layout.wants(name) && (may_be_own_list || !is_envelope(name));
+    let may_be_own_list = !has_total && (!is_among(list, USUAL_LIST_NAMES) || is_among(list, AMBIGUOUS_LIST_NAMES));
+    let is_cell = |name: &str| layout.rules_read(name) && (may_be_own_list || !is_envelope(name));
 
     let has_other_cell = object.iter().any(|(name, _)| name != list && is_cell(name));
     has_other_cell || has_name(object)
@@ -308,7 +301,7 @@ fn looks_like_row(object: &[Member<'_>], list: &str, is_counted: bool, layout: &
 pub(super) fn may_mean_not_found(object: &[Member<'_>], layout: &TableLayout) -> bool {
     const RESULT_FLAGS: &str = "found exists success";
     let denies = |(name, json): &Member<'_>| is_among(name, RESULT_FLAGS) && *json == "false";
-    let mut read = object.iter().filter(|(name, _)| layout.wants(name));
+    let mut read = object.iter().filter(|(name, _)| layout.rules_read(name));
 
     if reports_error(object) || object.iter().any(denies) {
         // The response is only taken as a row if the rules read one of its other fields. The fields below don't count,
@@ -316,7 +309,7 @@ pub(super) fn may_mean_not_found(object: &[Member<'_>], layout: &TableLayout) ->
         return read.all(|(name, _)| is_among(name, "status name host hostname"));
     }
 
-    let rules_find_nothing = read.all(|(name, json)| is_among(name, LISTS) && is_empty(json));
+    let rules_find_nothing = read.all(|(name, json)| is_among(name, USUAL_LIST_NAMES) && is_empty(json));
     rules_find_nothing && !has_name(object) && is_empty_result(object, 1)
 }
 
@@ -328,7 +321,7 @@ fn is_empty_result(object: &[Member<'_>], depth: usize) -> bool {
                 && json::members(json).is_some_and(|inner| is_empty_result(&inner, depth + 1)))
     };
     let may_have_rows = |name: &str, json: &str| {
-        is_among(name, LISTS) || (json.starts_with('[') && !is_among(name, OWN_LISTS))
+        is_among(name, USUAL_LIST_NAMES) || (json.starts_with('[') && !is_among(name, SERVER_LIST_NAMES))
     };
 
     let has_empty_list = object.iter().any(|(name, json)| may_have_rows(name, json) && holds_nothing(json));

@@ -1,10 +1,10 @@
 //! Reads an inventory from CSV as spreadsheets save it: with any common delimiter, and with titles and empty rows
-//! around the data. `Table::parse` calls this reader. A column is *wanted* if the rules read it.
+//! around the data. `Table::parse` calls this reader.
 //!
 //! The reader finds the header and the column with the lookup keys, and adds each row to the table's index. A row
 //! with a *defect* fails only its own server, which must not count as unknown. A *remark* is just a warning.
 //!
-//! Text that may name a server without giving it a row is noted as *unread*. If such a server has no other row, its
+//! Text that may name a server without giving it a row is marked as unparsed. If such a server has no other row, its
 //! lookup fails instead of finding it unknown.
 //!
 //! The *key* is the value by which a server's row is found, usually its name. Without `lookup.column`, its column is
@@ -48,8 +48,7 @@ const MARKED_ROW: Remark = (
 pub(super) struct Spreadsheet {
     delimiter: u8,
     header: Vec<String>,
-    /// The column with the keys.
-    key: usize,
+    key_position: usize,
 }
 
 impl Spreadsheet {
@@ -58,13 +57,13 @@ impl Spreadsheet {
             .ok_or_else(|| TableError::new(1, "the file is empty", NEEDS_HEADER))?;
         let key = key_column(&header, reader)?;
 
-        let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key };
+        let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key_position: key };
         // The rows above the header should be titles. If the wrong row was taken for the header, they are data, so the
         // servers that they name must not count as unknown.
         let titles =
             Records::new(reader.text, delimiter).take_while(|row| row.text.as_ptr() < header.text.as_ptr());
         for title in titles.filter(|title| !title.starts_with_hash()) {
-            reader.note_unread(title.text);
+            reader.mark_unparsed(title.text);
         }
 
         reader.index.reserve_lines(header.rest);
@@ -91,17 +90,17 @@ impl Spreadsheet {
     /// Adds the rows in `text`, which follows the header, to the index. Fails only for a second header with other
     /// columns, or for too many open quotes.
     fn add_rows(&self, text: &str, reader: &mut TableReader<'_>) -> Result<(), TableError> {
-        let columns = self.header.iter().enumerate().filter(|(_, name)| reader.layout.wants(name));
-        let wanted: Vec<_> =
+        let columns = self.header.iter().enumerate().filter(|(_, name)| reader.layout.rules_read(name));
+        let read_columns: Vec<_> =
             columns.flat_map(|(position, name)| spellings(name).map(move |name| (position, name))).collect();
 
         // If the header has several of the usual titles for keys, we may have guessed the wrong column. A server that
-        // is only named in one of the others (`other_keys`) must not count as unknown.
-        let keys = key_names(reader.layout);
+        // is only named in one of the others must not count as unknown.
+        let keys = key_column_titles(reader.layout);
         let is_other_key = |(position, name): &(usize, &String)| {
-            *position != self.key && keys.contains(&name.to_lowercase())
+            *position != self.key_position && keys.contains(&name.to_lowercase())
         };
-        let other_keys: Vec<_> =
+        let other_key_columns: Vec<_> =
             self.header.iter().enumerate().filter(is_other_key).map(|(position, _)| position).collect();
 
         let mut open_quotes = 0;
@@ -120,7 +119,7 @@ impl Spreadsheet {
                 continue;
             }
 
-            if self.is_other_header(&record) {
+            if self.is_second_header(&record) {
                 return Err(reader.error(
                     record.text,
                     "this line is a second header with different columns",
@@ -128,37 +127,37 @@ impl Spreadsheet {
                 ));
             }
 
-            reader.count += 1;
+            reader.row_count += 1;
             if let Some(defect) = self.defect(&record) {
-                reader.note_unread(record.text);
+                reader.mark_unparsed(record.text);
                 self.add_defect(&record, defect, reader);
                 continue;
             }
 
-            reader.add(record.cell(self.key), record.text, EntryKind::Row);
+            reader.add(record.cell(self.key_position), record.text, EntryKind::Row);
             self.add_quoted_lines(&record, reader);
 
             // Collect warnings about values that the rules may misread.
-            for (position, name) in &wanted {
+            for (position, name) in &read_columns {
                 reader.audit.audit_cell(
                     name,
                     &record.cell(*position).into(),
                     Span::of(record.text, reader.text),
                 );
             }
-            if wanted.iter().any(|(position, _)| *position >= record.width()) {
+            if read_columns.iter().any(|(position, _)| *position >= record.width()) {
                 reader.remark(record.text, SHORT_ROW);
             } else if record.width() < self.header.len() {
                 narrow_row.get_or_insert(record.text);
             }
             // If a row has too many or too few cells, its key may be wrong. A key after the first column may have moved
             // to another one, and a key such as `web1 paris` may have lost its delimiter.
-            let may_be_shifted = self.key > 0 || record.cell(self.key).contains(char::is_whitespace);
+            let may_be_shifted = self.key_position > 0 || record.cell(self.key_position).contains(char::is_whitespace);
             if may_be_shifted && record.width() != self.header.len() {
-                reader.note_unread(record.text);
+                reader.mark_unparsed(record.text);
             }
-            for position in &other_keys {
-                reader.unread.add_pattern(record.cell(*position), Span::of(record.text, reader.text));
+            for position in &other_key_columns {
+                reader.unparsed.add_pattern(record.cell(*position), Span::of(record.text, reader.text));
             }
             if record.starts_with_hash() {
                 reader.remark(record.text, MARKED_ROW);
@@ -188,11 +187,11 @@ impl Spreadsheet {
     }
 
     /// Whether the row has the title of the keys and another title, with at least one of them in a new place.
-    fn is_other_header(&self, record: &Record<'_>) -> bool {
+    fn is_second_header(&self, record: &Record<'_>) -> bool {
         let place = |title: &String| {
             record.cells().position(|cell| !cell.is_empty() && cell.eq_ignore_ascii_case(title))
         };
-        if self.header.get(self.key).and_then(place).is_none() {
+        if self.header.get(self.key_position).and_then(place).is_none() {
             return false;
         }
 
@@ -207,7 +206,7 @@ impl Spreadsheet {
     /// line may be data, as in `#12,web1.example.net`. Such a line is only a comment if it reads like prose, and none
     /// of its cells is a full host name.
     fn is_comment(&self, record: &Record<'_>) -> bool {
-        let key = record.cell(self.key);
+        let key = record.cell(self.key_position);
         if key.starts_with('#') {
             return true;
         }
@@ -243,8 +242,8 @@ impl Spreadsheet {
         };
 
         // Each extra cell may have moved the key to the right, unless it is in the first column.
-        let shift = if self.key == 0 { 0 } else { cells.len().saturating_sub(self.header.len()) };
-        for position in self.key..=self.key + shift {
+        let shift = if self.key_position == 0 { 0 } else { cells.len().saturating_sub(self.header.len()) };
+        for position in self.key_position..=self.key_position + shift {
             let key = cells.get(position).copied().unwrap_or_default();
             reader.add(key, record.text, EntryKind::Defect(defect));
         }
@@ -259,9 +258,9 @@ impl Spreadsheet {
 
         for line in record.text.split(['\r', '\n']).skip(1) {
             let cells: Vec<_> = line.split(char::from(self.delimiter)).map(str::trim).collect();
-            let key = cells.get(self.key).copied().unwrap_or_default();
+            let key = cells.get(self.key_position).copied().unwrap_or_default();
             // A single word only counts as a server's name if this row's own key has no domain either.
-            let is_short_name = || !record.cell(self.key).contains('.') && Identity::parse(key).is_ok();
+            let is_short_name = || !record.cell(self.key_position).contains('.') && Identity::parse(key).is_ok();
             let has_all_cells = cells.len() == self.header.len();
             if (cells.len() > 1 && is_host_name(key))
                 || (has_all_cells && (is_host_name(key) || is_short_name()))
@@ -273,7 +272,7 @@ impl Spreadsheet {
 }
 
 /// The titles that the column with the keys may have, in lower case and in order of preference.
-fn key_names(layout: &TableLayout) -> Vec<String> {
+fn key_column_titles(layout: &TableLayout) -> Vec<String> {
     match &layout.column {
         Some(column) => vec![column.to_lowercase()],
         None => KEY_COLUMNS.map(str::to_owned).to_vec(),
@@ -295,7 +294,7 @@ impl HeaderScore {
     fn of(row: &Record<'_>, keys: &[String], layout: &TableLayout) -> Self {
         let names: Vec<_> = row.cells().filter(|cell| !cell.is_empty()).map(str::to_lowercase).collect();
 
-        let mut expected_names = layout.wanted.iter().filter(|name| names.contains(name)).count();
+        let mut expected_names = layout.read_columns.iter().filter(|name| names.contains(name)).count();
         if names.iter().any(|name| keys.contains(name)) {
             expected_names += 1;
         }
@@ -310,7 +309,7 @@ impl HeaderScore {
 
 /// The delimiter and the header: the first row with the most of the expected names.
 fn find_header<'t>(text: &'t str, layout: &TableLayout) -> Option<(u8, Record<'t>)> {
-    let keys = key_names(layout);
+    let keys = key_column_titles(layout);
     let candidates = DELIMITERS
         .into_iter()
         .flat_map(|delimiter| top_rows(text, delimiter).map(move |row| (delimiter, row)));
@@ -341,7 +340,7 @@ fn key_column(header: &Record<'_>, reader: &TableReader<'_>) -> Result<usize, Ta
 
     let layout = reader.layout;
     let names: Vec<_> = header.cells().map(str::to_lowercase).collect();
-    let found = key_names(layout).iter().find_map(|key| names.iter().position(|name| name == key));
+    let found = key_column_titles(layout).iter().find_map(|key| names.iter().position(|name| name == key));
     let key = match (found, &layout.column) {
         (Some(key), _) => key,
         (None, Some(column)) => {
@@ -350,15 +349,15 @@ fn key_column(header: &Record<'_>, reader: &TableReader<'_>) -> Result<usize, Ta
         (None, None) => names.iter().position(|name| !name.is_empty()).unwrap_or_default(),
     };
 
-    // In an HTTP response (`requested`), a page of HTML or a message would pass for a header without rows.
-    let has_known_name = found.is_some() || names.iter().any(|name| layout.wants(name));
-    if reader.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
+    // In an HTTP response, a page of HTML or a message would pass for a header without rows.
+    let has_known_name = found.is_some() || names.iter().any(|name| layout.rules_read(name));
+    if reader.http_lookup_key.is_some() && !has_known_name && header.rest.trim().is_empty() {
         return refuse("this line is not a table header", NEEDS_HEADER);
     }
 
     // A repeated name only matters for a column that is read.
     let mut known = BTreeSet::new();
-    for name in names.iter().filter(|name| layout.wants(name) || names.get(key) == Some(*name)) {
+    for name in names.iter().filter(|name| layout.rules_read(name) || names.get(key) == Some(*name)) {
         let is_new = known.insert(name);
         if !is_new {
             let what = format!("two columns have the name `{}`", escape_bounded(name, 60));

@@ -9,7 +9,7 @@ use super::TableError;
 use super::index::{Span, normalize_key};
 
 #[derive(Default)]
-pub(super) struct UnreadParts {
+pub(super) struct UnparsedParts {
     /// The positions of skipped parts in the inventory's text. The text at each position is searched, and its line is
     /// reported.
     spans: Vec<Span>,
@@ -17,7 +17,7 @@ pub(super) struct UnreadParts {
     patterns: Vec<(String, Span)>,
 }
 
-impl UnreadParts {
+impl UnparsedParts {
     pub(super) fn add(&mut self, part: Span) {
         self.spans.push(part);
     }
@@ -26,7 +26,7 @@ impl UnreadParts {
         self.patterns.push((pattern.to_owned(), place));
     }
 
-    /// Fails if one of the unread parts may be about one of these keys. `text` is the whole inventory.
+    /// Fails if one of the unparsed parts may be about one of these keys. `text` is the whole inventory.
     pub(crate) fn confirm_absent(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
         let keys: Vec<_> = keys.iter().map(|key| normalize_key(key)).collect();
 

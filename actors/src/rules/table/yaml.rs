@@ -38,7 +38,7 @@ pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String
     let mut writer = JsonWriter {
         events: YamlEvents::new(text),
         plain,
-        blank_end: text.ends_with([' ', '\t', '\r']).then_some(text.len()),
+        end_if_trailing_blank: text.ends_with([' ', '\t', '\r']).then_some(text.len()),
         out: Zeroizing::new(String::with_capacity(text.len() + text.len() / 2)),
         line: 1,
         anchors: HashMap::new(),
@@ -57,7 +57,7 @@ struct JsonWriter<'t> {
     events: YamlEvents<'t>,
     plain: PlainScalar,
     /// The length of the text, if it ends with white space instead of a line feed.
-    blank_end: Option<usize>,
+    end_if_trailing_blank: Option<usize>,
     out: Zeroizing<String>,
     /// The line that the output has reached.
     line: usize,
@@ -88,7 +88,7 @@ impl JsonWriter<'_> {
         let (start, is_typed) = (self.out.len(), is_typed(&event));
         match event.kind {
             EventKind::Scalar { text, .. } => {
-                if text.ends_with('\n') && self.blank_end == Some(event.place.offset + event.place.length) {
+                if text.ends_with('\n') && self.end_if_trailing_blank == Some(event.place.offset + event.place.length) {
                     let what =
                         "the file ends with white space after this block, whose final line feed is ambiguous";
                     return Err(YamlError::new(what, event.place, "end the file with a line feed"));

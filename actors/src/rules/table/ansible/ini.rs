@@ -5,14 +5,14 @@
 //!
 //! `Table::parse` calls this reader. A mistake in a host's line fails only that host, and any other rejects the file.
 //!
-//! Malformed text that may contain a host's name is noted as *unread*: a lookup of such a host fails with an error,
+//! Malformed text that may contain a host's name is marked as unparsed: a lookup of such a host fails with an error,
 //! instead of reporting that the inventory doesn't list it.
 
 use std::collections::BTreeSet;
 
 use quartermaster_kit::provider::Members;
 
-use super::variables::variable;
+use super::variables::variable_cell;
 use super::{ALL, AnsibleInventory, UNGROUPED, literal};
 use crate::rules::table::index::EntryKind;
 use crate::rules::table::{Remark, TableError, TableReader};
@@ -97,7 +97,7 @@ impl AnsibleInventory {
                     // unlisted. `host_variables` rules out that the word is only a part of a quoted value.
                     let mut words = without_comment(line).split_whitespace().skip(1);
                     if words.any(|word| !word.contains('=')) && host_variables(line).is_none() {
-                        reader.note_unread(line);
+                        reader.mark_unparsed(line);
                     }
                 }
                 Section::Variables => inventory.read_group_variable(group, line, reader)?,
@@ -115,8 +115,7 @@ impl AnsibleInventory {
                 "correct its name, or add its section",
             ));
         }
-        // This works out how deeply each group is nested, and fails if groups contain each other.
-        inventory.with_depths()
+        inventory.with_group_depths()
     }
 
     fn read_group_variable(
@@ -128,22 +127,22 @@ impl AnsibleInventory {
         let Some((name, value)) = line.split_once('=') else {
             return Err(reader.error(line, "this line is not a variable assignment", "write `name=value`"));
         };
-        let parsed = literal::python(value.trim());
+        let parsed = literal::parse_python(value.trim());
 
         // A line such as `web3 role=db` is probably a host that was appended to a file that ends with this section.
         if name.trim().contains(char::is_whitespace) {
-            reader.note_unread(name);
+            reader.mark_unparsed(name);
         }
 
         // A value that is no Python literal stays text, including what looks like a comment. Only warn about
         // variables that the rules read.
         let has_comment = value.split_whitespace().skip(1).any(|word| word.starts_with(['#', ';']));
         let is_kept_verbatim = parsed.as_str() == Some(value.trim());
-        if has_comment && is_kept_verbatim && reader.layout.wants(name) {
+        if has_comment && is_kept_verbatim && reader.layout.rules_read(name) {
             reader.remark(line, COMMENT_IN_VALUE);
         }
 
-        self.set_variable(group, name.trim(), variable(parsed), reader.layout);
+        self.set_variable(group, name.trim(), variable_cell(parsed), reader.layout);
         Ok(())
     }
 }
@@ -159,7 +158,7 @@ fn begins_with_range(line: &str) -> bool {
 /// Parses the `name=value` words after the host. `None` if a word has no `=` or a quote is not closed.
 pub(super) fn host_variables(line: &str) -> Option<Members> {
     let assignment =
-        |word: &String| word.split_once('=').map(|(name, value)| (name.to_owned(), literal::python(value)));
+        |word: &String| word.split_once('=').map(|(name, value)| (name.to_owned(), literal::parse_python(value)));
     words(line)?.iter().skip(1).map(assignment).collect()
 }
 

@@ -17,9 +17,9 @@ use crate::rules::table::yaml::as_written;
 const MAX_DEPTH: usize = 32;
 
 /// Parses an unquoted YAML scalar.
-pub(super) fn yaml(text: &str) -> Value {
+pub(super) fn parse_yaml_scalar(text: &str) -> Value {
     // The sign is applied here, so that `-.5` is a number too.
-    let numeric = signed(text);
+    let numeric = split_sign(text);
     let (sign, unsigned) = numeric.as_ref().map_or((1, text), |(sign, digits)| (*sign, digits));
 
     let value = match Scalar::of(unsigned) {
@@ -32,7 +32,7 @@ pub(super) fn yaml(text: &str) -> Value {
 }
 
 fn python_number(text: &str) -> Option<Value> {
-    let (sign, digits) = signed(text)?;
+    let (sign, digits) = split_sign(text)?;
     if text.ends_with('_') || text.contains("__") {
         return None;
     }
@@ -49,7 +49,7 @@ fn python_number(text: &str) -> Option<Value> {
 }
 
 /// The sign, and the rest without underscores, if the text begins like a number.
-fn signed(text: &str) -> Option<(i8, String)> {
+fn split_sign(text: &str) -> Option<(i8, String)> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
     let rest = text.strip_prefix(['+', '-']).unwrap_or(text);
 
@@ -74,7 +74,7 @@ fn float(sign: i8, digits: &str) -> Option<Value> {
 }
 
 /// Parses an INI value. Anything that is not a Python literal stays text.
-pub(super) fn python(text: &str) -> Value {
+pub(super) fn parse_python(text: &str) -> Value {
     PythonParser { rest: text }.tuple(None, 0).unwrap_or_else(|| text.into())
 }
 
@@ -85,7 +85,7 @@ struct PythonParser<'t> {
 
 impl PythonParser<'_> {
     /// Skips this character if it is next. `None` stands for the end of the text, or a comment.
-    fn take(&mut self, expected: Option<char>) -> bool {
+    fn skip_if_next(&mut self, expected: Option<char>) -> bool {
         self.rest = self.rest.trim_start();
         let Some(expected) = expected else { return self.rest.is_empty() || self.rest.starts_with('#') };
 
@@ -98,8 +98,8 @@ impl PythonParser<'_> {
     /// are tuples, which become lists.
     fn tuple(&mut self, end: Option<char>, depth: usize) -> Option<Value> {
         let first = self.value(depth)?;
-        if !self.take(Some(',')) {
-            return self.take(end).then_some(first);
+        if !self.skip_if_next(Some(',')) {
+            return self.skip_if_next(end).then_some(first);
         }
 
         let others = self.separated(end, |parser| parser.value(depth))?;
@@ -109,10 +109,10 @@ impl PythonParser<'_> {
     /// Parses items with commas between them, up to and including `end`.
     fn separated<T>(&mut self, end: Option<char>, item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let mut items = Vec::new();
-        while !self.take(end) {
+        while !self.skip_if_next(end) {
             items.push(item(self)?);
-            if !self.take(Some(',')) {
-                return self.take(end).then_some(items);
+            if !self.skip_if_next(Some(',')) {
+                return self.skip_if_next(end).then_some(items);
             }
         }
         Some(items)
@@ -123,17 +123,17 @@ impl PythonParser<'_> {
             return None;
         }
 
-        if self.take(Some('[')) {
+        if self.skip_if_next(Some('[')) {
             return self.separated(Some(']'), |parser| parser.value(depth + 1)).map(Value::List);
         }
-        if self.take(Some('(')) {
-            return if self.take(Some(')')) {
+        if self.skip_if_next(Some('(')) {
+            return if self.skip_if_next(Some(')')) {
                 Some(Value::List(Vec::new()))
             } else {
                 self.tuple(Some(')'), depth + 1)
             };
         }
-        if self.take(Some('{')) {
+        if self.skip_if_next(Some('{')) {
             let members = self.separated(Some('}'), |parser| parser.member(depth + 1))?;
             return Some(Members::from_iter(members).into());
         }
@@ -155,7 +155,7 @@ impl PythonParser<'_> {
 
     fn member(&mut self, depth: usize) -> Option<(String, Value)> {
         let name = scalar_text(&self.value(depth)?)?;
-        if self.take(Some(':')) { Some((name, self.value(depth)?)) } else { None }
+        if self.skip_if_next(Some(':')) { Some((name, self.value(depth)?)) } else { None }
     }
 
     fn next(&mut self) -> Option<char> {

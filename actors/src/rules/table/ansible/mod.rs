@@ -6,13 +6,8 @@
 //! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines, and
 //! `rows` combines that for a host.
 //!
-//! `layout.keeps` says whether the rules need a variable, by its name or because they use the whole row. A *cell* is
-//! the decoded value of a variable.
-//!
-//! Hosts are not stored here. `add_hosts` passes them to the `TableReader`, the state of the one pass over the
-//! inventory's text. Its index gets an entry for each place that lists a host, with the `Span` (position in the text)
-//! of the variables there. A `Remark` is a warning with its fix, and a `RowDefect` is an error that fails only the
-//! hosts of that row.
+//! Hosts are not stored here. `add_hosts` adds them to the table's index, with an entry for each place that lists a
+//! host.
 
 mod ini;
 mod literal;
@@ -28,8 +23,8 @@ use std::sync::Arc;
 pub(super) use self::ini::has_sections;
 pub(super) use self::rows::HostRows;
 pub(super) use self::tree::{is_inventory, is_yaml, to_json};
-use self::variables::{Variables, variable};
-use super::decoded::{DecodedCell, DecodedCells, RecentCells};
+use self::variables::{Variables, variable_cell};
+use super::decoded::{DecodedCell, DecodedCells, CellCache};
 use super::index::{EntryKind, RowDefect, Span, saturating_u32};
 use super::{Remark, TableError, TableLayout, TableReader};
 use crate::rules::reply::scalar_text;
@@ -68,8 +63,7 @@ struct Group {
 #[derive(Default)]
 pub(super) struct AnsibleInventory {
     groups: BTreeMap<u32, Group>,
-    /// The number of each group, by its name.
-    numbers: HashMap<String, u32>,
+    group_numbers: HashMap<String, u32>,
     /// The ports of hosts that are written as `name:port`.
     ports: HashMap<String, u64>,
     /// From `host_vars`. `None` if a file of the host cannot be read.
@@ -77,8 +71,7 @@ pub(super) struct AnsibleInventory {
     /// The variables of each range of hosts, by their place in the text. Those of a single host are only
     /// decoded when they are needed.
     ranges: HashMap<Span, Result<Variables, RowDefect>>,
-    /// How many hosts ranges have added so far.
-    expanded: usize,
+    hosts_from_ranges: usize,
     is_ini: bool,
     /// Whether this is the output of `ansible-inventory --list`, which already includes `group_vars` and `host_vars`.
     is_export: bool,
@@ -94,8 +87,8 @@ impl AnsibleInventory {
 
     /// Returns the number of a group, and adds the group if it is new.
     fn intern_group(&mut self, name: &str) -> u32 {
-        let next = saturating_u32(self.numbers.len());
-        let number = *self.numbers.entry(name.to_owned()).or_insert(next);
+        let next = saturating_u32(self.group_numbers.len());
+        let number = *self.group_numbers.entry(name.to_owned()).or_insert(next);
 
         // A group without parents is a child of `all`.
         let depth = match number {
@@ -124,7 +117,7 @@ impl AnsibleInventory {
         if name == PRIORITY {
             group.priority =
                 scalar_text(&cell.value).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_PRIORITY);
-        } else if layout.keeps(name) {
+        } else if layout.must_decode(name) {
             group.variables.set(name.to_owned(), cell, layout);
         }
     }
@@ -133,20 +126,20 @@ impl AnsibleInventory {
     /// their variables, and `kind` has the group that lists them.
     fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reader: &mut TableReader<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
-        let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
+        let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.hosts_from_ranges)) else {
             // A server that the pattern may mean then gets an error, instead of counting as unknown.
-            reader.unread.add_pattern(pattern, Span::of(row, reader.text));
+            reader.unparsed.add_pattern(pattern, Span::of(row, reader.text));
             return reader.remark(row, INVALID_HOST);
         };
 
         // All hosts of a range have the same variables, so these are decoded once, and shared.
         if hosts.len() > 1 {
             let layout = reader.layout;
-            let cells = self.host_variables(row, |name| layout.keeps(name), &mut reader.recent);
+            let cells = self.host_variables(row, |name| layout.must_decode(name), &mut reader.cell_cache);
             self.ranges.insert(Span::of(row, reader.text), cells.map(|cells| Variables::of(cells, layout)));
         }
 
-        self.expanded += hosts.len().saturating_sub(1);
+        self.hosts_from_ranges += hosts.len().saturating_sub(1);
         for host in hosts {
             reader.add(&host, row, kind);
             if let Some(port) = port {
@@ -155,28 +148,26 @@ impl AnsibleInventory {
         }
     }
 
-    /// Decodes the variables that stand with a host in the inventory. Those that `keeps` rejects may be missing.
-    ///
-    /// `recent` caches large values that several hosts repeat, so that each is decoded once.
+    /// Decodes the variables that stand with a host in the inventory. Those that `must_decode` rejects may be missing.
     fn host_variables<'t>(
         &self,
         text: &'t str,
-        keeps: impl Fn(&str) -> bool,
-        recent: &mut RecentCells<'t>,
+        must_decode: impl Fn(&str) -> bool,
+        cell_cache: &mut CellCache<'t>,
     ) -> Result<DecodedCells, RowDefect> {
         if !self.is_ini {
-            return tree::variables(text, keeps, recent);
+            return tree::variables(text, must_decode, cell_cache);
         }
 
         let values = ini::host_variables(text).ok_or(RowDefect::HostVariables)?;
-        Ok(values.into_iter().map(|(name, value)| (name, variable(value))).collect())
+        Ok(values.into_iter().map(|(name, value)| (name, variable_cell(value))).collect())
     }
 
     /// Computes the depth of each group, which decides the precedence of its variables.
     ///
     /// Each round puts every group one level below its deepest parent, until nothing changes. If groups contain each
     /// other, their depths keep growing, so the limit on rounds detects that too.
-    fn with_depths(mut self) -> Result<Self, TableError> {
+    fn with_group_depths(mut self) -> Result<Self, TableError> {
         for _ in 0..MAX_DEPTH {
             let depth_of = |group: &Group| {
                 let parents = group.parents.iter().filter_map(|parent| self.groups.get(parent));

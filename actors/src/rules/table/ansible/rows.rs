@@ -11,9 +11,6 @@
 //! 3. the port in `name:port`, and each place in the inventory file that lists the host;
 //! 4. `host_vars`.
 //!
-//! An `Entry` of the table's index is one such place: it has the host's name as its key, the group that lists the host,
-//! and the position of the variables in the text (`row`).
-//!
 //! Only the variables that a rule names are audited. The others are kept if a rule uses the row as a whole.
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,7 +21,7 @@ use quartermaster_kit::text::escape_bounded;
 
 use super::variables::Variables;
 use super::{ALL, AnsibleInventory, Group, UNGROUPED};
-use crate::rules::table::decoded::{DecodedCell, DecodedCells, RecentCells, into_members};
+use crate::rules::table::decoded::{DecodedCell, DecodedCells, CellCache, into_members};
 use crate::rules::table::document::add_lower_case;
 use crate::rules::table::index::{Entry, EntryKind};
 use crate::rules::table::{Table, TableError};
@@ -43,18 +40,16 @@ struct Inheritance {
 pub(in crate::rules::table) struct HostRows<'t> {
     inventory: &'t AnsibleInventory,
     table: &'t Table,
-    /// Whether the rows also have the variables that no rule refers to.
-    are_whole: bool,
+    includes_all_variables: bool,
     /// A cache, keyed by the set of groups that list a host.
     inherited: HashMap<BTreeSet<u32>, Inheritance>,
-    /// A cache of large values that several hosts repeat, so that each is decoded once.
-    recent: RecentCells<'t>,
+    cell_cache: CellCache<'t>,
 }
 
 impl<'t> HostRows<'t> {
     /// A builder for auditing many hosts. Its rows only need the variables that the rules refer to.
     pub(crate) fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
-        Self { inventory, table, are_whole: false, inherited: HashMap::new(), recent: RecentCells::default() }
+        Self { inventory, table, includes_all_variables: false, inherited: HashMap::new(), cell_cache: CellCache::default() }
     }
 
     /// The row of a server. `entries` are all places that list it, and `first` is the first of them.
@@ -64,7 +59,7 @@ impl<'t> HostRows<'t> {
         first: &Entry,
         entries: &[&Entry],
     ) -> Result<Value, TableError> {
-        let cells = Self { are_whole: true, ..Self::for_audit(inventory, table) }.cells(first, entries)?;
+        let cells = Self { includes_all_variables: true, ..Self::for_audit(inventory, table) }.cells(first, entries)?;
         Ok(into_members(cells).into())
     }
 
@@ -79,7 +74,7 @@ impl<'t> HostRows<'t> {
 
         // We neither render templates nor decrypt, so a rule that reads such a variable would get a wrong
         // value.
-        let unresolved = cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.wants(name));
+        let unresolved = cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.rules_read(name));
         if let Some((name, _)) = unresolved {
             let what = format!("`{}` of this host is a template or encrypted", escape_bounded(name, 60));
             return Err(table.error(first, what, "use plain values for the variables that the rules read"));
@@ -104,7 +99,7 @@ impl<'t> HostRows<'t> {
             self.add(&mut cells, variables);
         }
 
-        let needs_names = self.are_whole || self.table.layout.wants(GROUP_NAMES);
+        let needs_names = self.includes_all_variables || self.table.layout.rules_read(GROUP_NAMES);
         let inheritance = Inheritance { cells, group_names: needs_names.then(|| names_of(&groups)) };
         self.inherited.insert(listed, inheritance.clone());
         inheritance
@@ -117,21 +112,21 @@ impl<'t> HostRows<'t> {
         first: &Entry,
         entries: &[&Entry],
     ) -> Result<(), TableError> {
-        let Self { inventory, table, are_whole, .. } = *self;
+        let Self { inventory, table, includes_all_variables, .. } = *self;
         let host = table.index.key(first);
 
         if let Some(port) = inventory.ports.get(host) {
             cells.insert("ansible_port".to_owned(), DecodedCell::plain((*port).into()));
         }
 
-        let keeps = |name: &str| if are_whole { table.layout.keeps(name) } else { table.layout.wants(name) };
+        let must_decode = |name: &str| if includes_all_variables { table.layout.must_decode(name) } else { table.layout.rules_read(name) };
         for entry in entries {
             let failed = |defect| table.defect(entry, defect);
             if let Some(of_range) = inventory.ranges.get(&entry.row) {
                 self.add(cells, of_range.as_ref().map_err(|defect| failed(*defect))?);
             } else {
                 let text = entry.row.within(&table.text);
-                cells.extend(inventory.host_variables(text, keeps, &mut self.recent).map_err(failed)?);
+                cells.extend(inventory.host_variables(text, must_decode, &mut self.cell_cache).map_err(failed)?);
             }
         }
 
@@ -147,14 +142,14 @@ impl<'t> HostRows<'t> {
     }
 
     fn add(&self, cells: &mut DecodedCells, variables: &Variables) {
-        cells.extend(variables.wanted.clone());
-        if self.are_whole {
-            cells.extend(variables.others.clone());
+        cells.extend(variables.read_by_rules.clone());
+        if self.includes_all_variables {
+            cells.extend(variables.not_read_by_rules.clone());
         }
     }
 }
 
-/// The numbers of the groups that list the host, except for `all` and `ungrouped`, which are 0 and 1.
+/// The numbers of the groups that list the host, except for `all` and `ungrouped`.
 fn listed_groups(entries: &[&Entry]) -> BTreeSet<u32> {
     let listed = entries.iter().filter_map(|entry| match entry.kind {
         EntryKind::Member(group) if group > UNGROUPED => Some(group),

@@ -3,17 +3,14 @@
 //!
 //! YAML is converted to JSON first. Both are a map of groups, each with `hosts`, `children` and `vars`.
 //! Values are passed around as slices of the JSON text, whose positions give the lines for messages.
-//!
-//! `note_unread`, `note_nested_hosts` and `unread.add_pattern` mark text that may name a host without listing it, so
-//! that its lookup fails instead of finding it unknown.
 
 use std::collections::HashMap;
 
 use zeroize::Zeroizing;
 
-use super::variables::variable;
+use super::variables::variable_cell;
 use super::{ALL, AnsibleInventory, MAX_DEPTH, PRIORITY, ini, literal};
-use crate::rules::table::decoded::{DecodedCells, RecentCells};
+use crate::rules::table::decoded::{DecodedCells, CellCache};
 use crate::rules::table::index::{EntryKind, RowDefect, Span};
 use crate::rules::table::json::{self, Member, Repeats};
 use crate::rules::table::{Remark, TableError, TableLayout, TableReader, invalid_json, yaml};
@@ -23,15 +20,14 @@ const GROUP_HELP: &str =
     "a group has `hosts`, `children` and `vars`; for a plugin, save the output of `ansible-inventory --list`";
 const UNKNOWN_KEY: Remark = ("this group has an unknown key, which is skipped", "put hosts below `hosts`");
 
-/// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server. `layout` says
-/// what the rules expect: the path of the rows, and the columns that they read.
+/// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server.
 pub(in crate::rules::table) fn is_inventory(text: &str, layout: &TableLayout) -> bool {
     // If the rules read one of Ansible's own keys as a column, they expect an ordinary table.
-    if layout.rows.is_some() || GROUP_KEYS.into_iter().any(|key| layout.wants(key)) {
+    if layout.rows.is_some() || GROUP_KEYS.into_iter().any(|key| layout.rules_read(key)) {
         return false;
     }
     let Some(top) = json::members(text.trim()) else { return false };
-    if top.iter().any(|(name, _)| layout.wants(name) && matches!(&**name, "all" | "_meta")) {
+    if top.iter().any(|(name, _)| layout.rules_read(name) && matches!(&**name, "all" | "_meta")) {
         return false;
     }
 
@@ -62,16 +58,14 @@ pub(in crate::rules::table) fn is_yaml(text: &str) -> bool {
 
 /// Converts an inventory to JSON. As in Ansible, the text is tried as JSON first, and then as YAML.
 pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroizing<String>, TableError> {
-    if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::yaml) }
+    if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::parse_yaml_scalar) }
 }
 
-/// Decodes the variables that `keeps` selects. The others may be large, and are skipped without being decoded.
-///
-/// `recent` caches large values, so that hosts with the same value share one decoded cell.
+/// Decodes the variables that `must_decode` selects. The others may be large, and are skipped without being decoded.
 pub(super) fn variables<'t>(
     text: &'t str,
-    keeps: impl Fn(&str) -> bool,
-    recent: &mut RecentCells<'t>,
+    must_decode: impl Fn(&str) -> bool,
+    cell_cache: &mut CellCache<'t>,
 ) -> Result<DecodedCells, RowDefect> {
     if text.is_empty() || text == "null" {
         return Ok(DecodedCells::new());
@@ -79,9 +73,9 @@ pub(super) fn variables<'t>(
 
     let members = json::members(text).ok_or(RowDefect::NotAMap)?;
     let mut cells = DecodedCells::new();
-    for member in members.into_iter().filter(|(name, _)| keeps(name)) {
+    for member in members.into_iter().filter(|(name, _)| must_decode(name)) {
         let cell =
-            recent.get_or_decode(&member, |text| json::value(text, Repeats::LastCounts).map(variable))?;
+            cell_cache.get_or_decode(&member, |text| json::value(text, Repeats::LastCounts).map(variable_cell))?;
         cells.insert(member.0.into_owned(), cell);
     }
     Ok(cells)
@@ -113,7 +107,7 @@ fn entries(text: &str) -> Option<Vec<Member<'_>>> {
 
 impl AnsibleInventory {
     /// Reads the groups of an inventory in JSON. The hosts go into `reader.index`, with one entry for each group that
-    /// lists them. Groups are identified by the numbers that `intern_group` assigns to their names.
+    /// lists them.
     pub(in crate::rules::table) fn read_json(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
         let documents = json::documents(reader.text).map_err(|error| invalid_json(&error))?;
         let top = match documents.as_slice() {
@@ -132,8 +126,7 @@ impl AnsibleInventory {
             // are not read.
             inventory.is_export = true;
 
-            // Variables alone don't make a host, so search the index for those that a group has listed. `finish` makes
-            // the index searchable.
+            // Variables alone don't make a host, so search the index for those that a group has listed.
             reader.index.finish();
             for (host, variables) in hosts {
                 if reader.index.find(&host).next().is_some() {
@@ -143,8 +136,7 @@ impl AnsibleInventory {
             }
         }
 
-        // A group's depth decides whose variables win: those of a child override those of its parents.
-        inventory.with_depths()
+        inventory.with_group_depths()
     }
 
     /// Adds the hosts, children and variables in `text` to this group. A plain list is taken as the group's hosts.
@@ -168,8 +160,7 @@ impl AnsibleInventory {
             match &*key {
                 "hosts" => {
                     for (pattern, variables) in entries(value).ok_or_else(|| invalid(reader))? {
-                        // A host that is indented too far becomes a variable of the previous one. This marks each
-                        // variable that has a dotted host name as its name, and a mapping or null as its value.
+                        // A host that is indented too far becomes a variable of the previous one.
                         reader.note_nested_hosts(&json::members(variables).unwrap_or_default(), variables);
                         self.add_hosts(&pattern, variables, EntryKind::Member(group), reader);
                     }
@@ -183,19 +174,19 @@ impl AnsibleInventory {
                 "vars" => {
                     let layout = reader.layout;
                     // `ansible_group_priority` is always needed, because it affects which group's variables win.
-                    let keeps = |name: &str| name == PRIORITY || layout.keeps(name);
-                    let cells = variables(value, keeps, &mut reader.recent).map_err(|_| invalid(reader))?;
+                    let must_decode = |name: &str| name == PRIORITY || layout.must_decode(name);
+                    let cells = variables(value, must_decode, &mut reader.cell_cache).map_err(|_| invalid(reader))?;
                     for (name, cell) in cells {
                         self.set_variable(group, &name, cell, layout);
                     }
                 }
                 _ => {
                     reader.remark(value, UNKNOWN_KEY);
-                    // Marks the skipped value, in which any word may be a host.
-                    reader.note_unread(value);
-                    // Marks the key too, which may be a host or a range of hosts without `hosts` above it. The span
-                    // only gives the line for the message.
-                    reader.unread.add_pattern(&key, Span::of(value, reader.text));
+                    // Any word of the skipped value may be a host.
+                    reader.mark_unparsed(value);
+                    // The key too may be a host or a range of hosts without `hosts` above it. The span only gives the
+                    // line for the message.
+                    reader.unparsed.add_pattern(&key, Span::of(value, reader.text));
                 }
             }
         }

@@ -13,26 +13,24 @@ use crate::rules::table::decoded::{DecodedCell, DecodedCells};
 
 #[derive(Default)]
 pub(super) struct Variables {
-    /// The variables that the rules refer to.
-    pub wanted: DecodedCells,
-    /// The variables that only matter to rules that use the row as a whole.
-    pub others: DecodedCells,
+    pub read_by_rules: DecodedCells,
+    /// These only matter to rules that use the row as a whole.
+    pub not_read_by_rules: DecodedCells,
 }
 
 impl Variables {
     pub(super) fn of(cells: DecodedCells, layout: &TableLayout) -> Self {
-        let (wanted, others) = cells.into_iter().partition(|(name, _)| layout.wants(name));
-        Self { wanted, others }
+        let (read_by_rules, not_read_by_rules) = cells.into_iter().partition(|(name, _)| layout.rules_read(name));
+        Self { read_by_rules, not_read_by_rules }
     }
 
     pub(super) fn set(&mut self, name: String, cell: Arc<DecodedCell>, layout: &TableLayout) {
-        let cells = if layout.wants(&name) { &mut self.wanted } else { &mut self.others };
+        let cells = if layout.rules_read(&name) { &mut self.read_by_rules } else { &mut self.not_read_by_rules };
         cells.insert(name, cell);
     }
 }
 
-/// Turns a variable's value into a *cell*: a value of a row, with a flag that says whether only Ansible can resolve it.
-pub(super) fn variable(mut value: Value) -> Arc<DecodedCell> {
+pub(super) fn variable_cell(mut value: Value) -> Arc<DecodedCell> {
     let needs_ansible = needs_ansible(&value);
     unwrap_unsafe(&mut value);
     DecodedCell::new(value, needs_ansible)

@@ -2,7 +2,7 @@
 //!
 //! They have a file or a directory of variables for each group or host, under its name. An error in a host's files
 //! fails only that host, whereas an error in a group's files rejects the inventory. Every path that is read is added to
-//! `seen`, so that the rules are reloaded when it changes.
+//! `tracked_files`, so that the rules are reloaded when it changes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -13,7 +13,7 @@ use quartermaster_common::config::{Fault, Faults, Severity};
 use super::variables::{Variables, is_encrypted};
 use super::{AnsibleInventory, tree};
 use crate::rules::TrackedFiles;
-use crate::rules::table::decoded::{DecodedCells, RecentCells};
+use crate::rules::table::decoded::{DecodedCells, CellCache};
 use crate::rules::table::file::MAX_FILE;
 use crate::rules::table::index::{RowDefect, RowIndex};
 use crate::rules::table::{TableError, TableLayout};
@@ -33,23 +33,23 @@ impl AnsibleInventory {
         index: &RowIndex,
         layout: &TableLayout,
         faults: &mut Faults,
-        seen: &mut TrackedFiles,
+        tracked_files: &mut TrackedFiles,
     ) {
         // The output of `ansible-inventory --list` has these variables already.
         if self.is_export {
             return;
         }
 
-        let files = list(&inventory.with_file_name("group_vars"), faults, seen);
+        let files = list_directory(&inventory.with_file_name("group_vars"), faults, tracked_files);
         for group in self.groups.values_mut() {
-            if let Some(path) = find(&files, &group.name) {
-                group.from_vars_files = Variables::of(read(path, 0, layout, faults, seen), layout);
+            if let Some(path) = find_vars_path(&files, &group.name) {
+                group.from_vars_files = Variables::of(read_variables(path, 0, layout, faults, tracked_files), layout);
             }
         }
 
-        let files = list(&inventory.with_file_name("host_vars"), faults, seen);
+        let files = list_directory(&inventory.with_file_name("host_vars"), faults, tracked_files);
         for host in index.entries().iter().map(|entry| index.key(entry)) {
-            let Some(path) = find(&files, host) else { continue };
+            let Some(path) = find_vars_path(&files, host) else { continue };
             // The index has a host once for each of its groups.
             if self.from_vars_files.contains_key(host) {
                 continue;
@@ -58,7 +58,7 @@ impl AnsibleInventory {
             // An error in these files only fails their host, so it becomes a warning, and `None` marks the
             // host.
             let mut host_faults = Faults::default();
-            let variables = Variables::of(read(path, 0, layout, &mut host_faults, seen), layout);
+            let variables = Variables::of(read_variables(path, 0, layout, &mut host_faults, tracked_files), layout);
             let is_valid = host_faults.may_start();
             self.from_vars_files.insert(host.to_owned(), is_valid.then_some(variables));
 
@@ -70,13 +70,13 @@ impl AnsibleInventory {
 }
 
 /// The file or directory with the variables of this group or host.
-fn find<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Option<&'f PathBuf> {
+fn find_vars_path<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Option<&'f PathBuf> {
     ENDINGS.into_iter().find_map(|ending| files.get(&format!("{name}{ending}")))
 }
 
 /// The entries of a directory by their names. A missing directory counts as empty.
-fn list(directory: &Path, faults: &mut Faults, seen: &mut TrackedFiles) -> BTreeMap<String, PathBuf> {
-    seen.add(directory);
+fn list_directory(directory: &Path, faults: &mut Faults, tracked_files: &mut TrackedFiles) -> BTreeMap<String, PathBuf> {
+    tracked_files.add(directory);
     let named = |entry: std::fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
 
     let files =
@@ -91,27 +91,27 @@ fn list(directory: &Path, faults: &mut Faults, seen: &mut TrackedFiles) -> BTree
 }
 
 /// Reads the variables of a file, or of a directory's files in the order of their names.
-fn read(
+fn read_variables(
     path: &Path,
     depth: usize,
     layout: &TableLayout,
     faults: &mut Faults,
-    seen: &mut TrackedFiles,
+    tracked_files: &mut TrackedFiles,
 ) -> DecodedCells {
     // A directory at `MAX_DEPTH` is read like a file, which fails and is reported.
     if !path.is_dir() || depth == MAX_DEPTH {
-        seen.add(path);
+        tracked_files.add(path);
         return read_file(path, layout, faults).unwrap_or_default();
     }
 
     let mut variables = DecodedCells::new();
-    for (name, path) in list(path, faults, seen) {
+    for (name, path) in list_directory(path, faults, tracked_files) {
         let ending = name.rfind('.').and_then(|dot| name.get(dot..)).unwrap_or_default();
         let is_hidden = name.starts_with('.') || name.ends_with('~');
         // Files need no extension or one of `ENDINGS`. Subdirectories are only read if they have no extension.
         let has_valid_ending = ending.is_empty() || (ENDINGS.contains(&ending) && !path.is_dir());
         if !is_hidden && has_valid_ending {
-            variables.extend(read(&path, depth + 1, layout, faults, seen));
+            variables.extend(read_variables(&path, depth + 1, layout, faults, tracked_files));
         }
     }
     variables
@@ -136,9 +136,9 @@ fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<D
         };
         TableError::new(1, what, help)
     };
-    let keeps = |name: &str| layout.keeps(name);
+    let must_decode = |name: &str| layout.must_decode(name);
     let decode =
-        |json: &str| tree::variables(json.trim(), keeps, &mut RecentCells::default()).map_err(invalid);
+        |json: &str| tree::variables(json.trim(), must_decode, &mut CellCache::default()).map_err(invalid);
     let variables = tree::to_json(text).and_then(|json| decode(&json));
     match variables {
         Ok(variables) => Some(variables),
