@@ -21,31 +21,23 @@ use super::settings::NoRandomness;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
-    /// A file can't be read.
     #[error("failed to read {what} `{}`", path.display())]
     Read { what: &'static str, path: PathBuf, source: io::Error },
-    /// A key file contains no valid key.
     #[error("{what} `{}` does not contain a valid key", path.display())]
     Key { what: &'static str, path: PathBuf, source: SignError },
-    /// A NATS credentials file can't be used.
     #[error("NATS credentials `{}` cannot be used: {why}", path.display())]
     NatsCredentials { path: PathBuf, why: &'static str },
-    /// The broker's challenge could not be signed with the seed of the NATS credentials.
     #[error("the broker's challenge could not be signed with the NATS credentials")]
     NatsSign,
     /// A token file contains no valid token, or a verification key file no valid key.
     #[error("{what} `{}` cannot be used", path.display())]
     Token { what: &'static str, path: PathBuf, source: TokenError },
-    /// `jwt_verify_cert` is neither an existing file nor a key.
     #[error("jwt_verify_cert must be an existing file or an Ed25519 public key of 64 hexadecimal digits")]
     VerifyKeyUnusable,
-    /// A required setting is missing.
     #[error("{what} is not configured")]
     NotConfigured { what: &'static str },
-    /// The seed doesn't match the client token.
     #[error("the key in `{}` does not match the token in `{}`", seed.display(), token.display())]
     SeedMismatch { seed: PathBuf, token: PathBuf },
-    /// The signing token and key can't issue server tokens.
     #[error("jwt_signing_token and jwt_signing_key cannot issue server tokens")]
     Chain(#[source] ChainError),
     /// A TLS file contains no usable certificate or key.
@@ -58,7 +50,6 @@ pub enum VaultError {
     /// The provisioning token of a host is invalid.
     #[error("failed to verify the provisioning token")]
     Verify(#[source] TokenError),
-    /// A server token could not be issued.
     #[error("failed to issue the server token")]
     Issue(#[source] IssueError),
     #[error("the CA `{}` cannot be used", path.display())]
@@ -79,16 +70,13 @@ pub enum VaultError {
     /// The private key from the helper can't be encrypted.
     #[error("failed to encrypt the server's private key")]
     Encrypt(#[source] PemError),
-    /// The system provided no random bytes.
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
-    /// The queue is full.
     #[error("the key manager is overloaded: {queue} signing or verification requests are already waiting")]
     Busy { queue: usize },
     /// A request panicked, which is a bug in the vault.
     #[error("the internal key manager failed unexpectedly")]
     Panicked,
-    /// The vault did not answer.
     #[error("the internal key manager did not respond")]
     Unanswered(#[source] AskError),
 }

@@ -32,7 +32,6 @@ use super::{ClientTls, Security, TlsMode, VaultError, files, tls};
 use crate::model::{RENEW_CREDENTIALS_FIX, expiry_fix};
 use crate::vault::settings::VaultSettings;
 
-/// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VaultSeverity {
     /// The instance may start.
@@ -55,18 +54,17 @@ pub struct VaultFault {
 /// Checks every key, token and certificate in the settings. Doesn't need the actor. `now` is used to find
 /// expired tokens and certificates. The problems are in the order of the settings.
 ///
-/// `foreign_signer` is the severity to report if the brokers of choria.cfg would refuse tokens from the signing key.
+/// `untrusted_signer_severity` is the severity to report if the brokers of choria.cfg would refuse tokens from the signing key.
 /// That does no harm if servers are sent to another network.
 pub fn examine_keys(
     settings: &VaultSettings,
-    foreign_signer: VaultSeverity,
+    untrusted_signer_severity: VaultSeverity,
     now: WallClock,
 ) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
 
     match &settings.security {
         Security::Insecure => {}
-        // `File` is protocol 1 with signatures, and `Choria` is protocol 2.
         Security::File { certificate, key, .. } => faults.check_client_certificate(certificate, key),
         Security::Choria { token_file, seed_file, .. } => {
             let token_setting = "plugin.security.choria.token_file";
@@ -83,19 +81,18 @@ pub fn examine_keys(
     }
     faults.check_tls(settings);
 
-    if let Some(given) = &settings.jwt_verify_cert {
-        faults.check_verify_key(given);
+    if let Some(key_or_path) = &settings.jwt_verify_cert {
+        faults.check_verify_key(key_or_path);
     }
     faults.check_token_signer(settings);
-    faults.check_signer_is_trusted(settings, foreign_signer);
+    faults.check_signer_is_trusted(settings, untrusted_signer_severity);
     faults.check_certificate_signer(settings);
 
     faults.found
 }
 
-/// Like `examine_keys`, for the token of the fleet connection, which reaches servers that are in service. `shared`
-/// says that a cluster also uses that connection for JetStream.
-pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: WallClock) -> Vec<VaultFault> {
+/// Like `examine_keys`, for the token of the fleet connection, which reaches servers that are in service.
+pub fn examine_fleet(token_file: &Path, seed_file: &Path, is_used_for_cluster: bool, now: WallClock) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
     let granted = faults.check_client_token("fleet.token_file", token_file, "fleet.seed_file", seed_file);
     let Some(granted) = granted else { return faults.found };
@@ -112,7 +109,7 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
     };
     require(granted.fleet_management, "fleet_management", "no server can be confirmed as being in service");
     require(granted.events_viewer, "events_viewer", "it takes longer to confirm that servers are in service");
-    if shared {
+    if is_used_for_cluster {
         // Instances share their records in a bucket, and limit concurrent changes with a governor.
         require(granted.streams_user, "streams_user", "no server can be provisioned");
         require(granted.governor, "governor", "no server can be provisioned");
@@ -145,7 +142,7 @@ impl VaultFaults {
         self.add(VaultSeverity::Refuse, key, Some(path), message);
     }
 
-    fn refusals(&self) -> usize {
+    fn error_count(&self) -> usize {
         self.found.iter().filter(|fault| fault.severity == VaultSeverity::Refuse).count()
     }
 
@@ -188,7 +185,7 @@ impl VaultFaults {
         let certificate_setting = "plugin.security.file.certificate";
         let key_setting = "plugin.security.file.key";
         let chain =
-            self.require(certificate_setting, certificate, tls::chain(certificate_setting, certificate));
+            self.require(certificate_setting, certificate, tls::read_chain(certificate_setting, certificate));
         let Some(signing) = self.read_private(key_setting, key, parse_key(key_setting)) else { return };
 
         let Some(public_der) = signing.rsa_public_der() else {
@@ -262,8 +259,8 @@ impl VaultFaults {
     /// Checks the certificate, key and CA for TLS to the broker: each by itself, and then together.
     fn check_tls(&mut self, settings: &VaultSettings) {
         let ClientTls { certificate, key, ca } = settings.client_tls();
-        let [certificate_setting, key_setting, ca_setting] = tls_keys(settings);
-        let earlier_refusals = self.refusals();
+        let [certificate_setting, key_setting, ca_setting] = tls_setting_names(settings);
+        let earlier_errors = self.error_count();
 
         if let Some(path) = &certificate {
             let chain = self.read_chain(certificate_setting, path);
@@ -278,9 +275,9 @@ impl VaultFaults {
             let is_only_for_tls =
                 settings.own_tls.is_some() || matches!(settings.security, Security::Choria { .. });
             if is_only_for_tls {
-                self.read_private(key_setting, path, |_, path| tls::private_key(path));
+                self.read_private(key_setting, path, |_, path| tls::read_private_key(path));
             } else {
-                self.require(key_setting, path, tls::private_key(path));
+                self.require(key_setting, path, tls::read_private_key(path));
             }
         }
         if let Some(path) = &ca {
@@ -290,12 +287,12 @@ impl VaultFaults {
         // Problems of single files are recorded already. If there are none, check whether the files match
         // each other.
         if settings.tls != TlsMode::Off
-            && self.refusals() == earlier_refusals
+            && self.error_count() == earlier_errors
             && let Err(error) = tls::client_config(settings)
         {
             let lacks_ca = settings.tls == TlsMode::Verify && ca.is_none();
-            let concerned = if lacks_ca { ca_setting } else { certificate_setting };
-            self.add(VaultSeverity::Refuse, concerned, certificate.as_deref(), causes(&error));
+            let faulty_setting = if lacks_ca { ca_setting } else { certificate_setting };
+            self.add(VaultSeverity::Refuse, faulty_setting, certificate.as_deref(), causes(&error));
         }
     }
 
@@ -332,15 +329,13 @@ impl VaultFaults {
         }
     }
 
-    /// `given` is either the key that verifies provisioning.jwt, the token of new servers, or the path of a
-    /// file with it.
-    fn check_verify_key(&mut self, given: &str) {
+    fn check_verify_key(&mut self, key_or_path: &str) {
         let key = "jwt_verify_cert";
-        if VerifyKey::from_text(given).is_ok() {
+        if VerifyKey::from_text(key_or_path).is_ok() {
             return;
         }
 
-        let path = Path::new(given);
+        let path = Path::new(key_or_path);
         if !path.exists() {
             self.add(VaultSeverity::Refuse, key, None, causes(&VaultError::VerifyKeyUnusable));
             return;
@@ -391,8 +386,7 @@ impl VaultFaults {
 
     /// Checks that the broker will accept the tokens that are signed for servers.
     fn check_signer_is_trusted(&mut self, settings: &VaultSettings, severity: VaultSeverity) {
-        // `trust` says how the brokers of choria.cfg authenticate servers. There is nothing to compare if they use
-        // certificates, or if their issuer is unknown.
+        // There is nothing to compare if the brokers of choria.cfg use certificates, or if their issuer is unknown.
         let NetworkTrust::Issuer { public_key: Some(issuer) } = settings.network().current().trust else {
             return;
         };
@@ -462,8 +456,7 @@ impl VaultFaults {
             self.warn(CA_CERTIFICATE, path, message);
         }
 
-        // A defect of the CA's chain affects every server. `pattern_faults` finds the patterns in `certificates.names`
-        // that the CA's name constraints don't allow.
+        // A defect of the CA's chain affects every server.
         let limits = local_limits(settings, &authority, now);
         let severity = match limits.refusal() {
             // Time alone will correct this, so the instance may start.
@@ -514,8 +507,8 @@ pub fn examine_name(settings: &VaultSettings, name: &Identity, now: WallClock) -
 /// The setting with the roots that this instance trusts, and that servers get with their certificates.
 pub(super) const TRUSTED_CA: &str = "plugin.security.file.ca";
 
-/// The names of the settings for the certificate, its key and the CA.
-pub(super) const fn tls_keys(settings: &VaultSettings) -> [&'static str; 3] {
+/// For the certificate, its key and the CA, in this order.
+pub(super) const fn tls_setting_names(settings: &VaultSettings) -> [&'static str; 3] {
     if settings.own_tls.is_some() {
         return ["control.certificate", "control.key", "control.ca"];
     }

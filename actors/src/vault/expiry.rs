@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use quartermaster_proto::choria::certificate;
 
 use super::certificates::CA_CERTIFICATE;
-use super::examine::{TRUSTED_CA, tls_keys};
+use super::examine::{TRUSTED_CA, tls_setting_names};
 use super::{ClientTls, Security, files};
 use crate::model::{OwnCredential, VAULT_CA};
 use crate::vault::settings::VaultSettings;
@@ -38,7 +38,7 @@ impl VaultSettings {
     /// The files in these settings that have an expiry date.
     pub fn credential_files(&self) -> Vec<CredentialFile> {
         let ClientTls { certificate, ca, .. } = self.client_tls();
-        let [certificate_key, _, ca_key] = tls_keys(self);
+        let [certificate_key, _, ca_key] = tls_setting_names(self);
 
         let mut all = Vec::new();
         if let Security::Choria { token_file, .. } = &self.security {
@@ -86,9 +86,6 @@ impl CredentialFile {
 
 /// The latest expiry that a new certificate can have, in Unix seconds: that of the signing CA, or of the trusted
 /// roots if that is earlier. `None` without a signing CA.
-///
-/// Each credential is identified by the setting that names it: `CA_CERTIFICATE` for the local CA, `VAULT_CA` for the
-/// CA in HashiCorp Vault, and `TRUSTED_CA` for the roots that we trust and that servers get with their certificates.
 pub(crate) fn latest_issuable_expiry(credentials: &[OwnCredential]) -> Option<i64> {
     let expiry_of = |key: &str| {
         credentials.iter().find(|credential| credential.key == key).map(|credential| credential.expires)

@@ -2,8 +2,6 @@
 //!
 //! [`WatchedFile`] caches the parsed value and checks the file's metadata on each use, so a renewed credential needs
 //! no restart. A file that fails to parse is an error, and the previous value is not used instead.
-//!
-//! Throughout this file, `what` is the name of a file in error messages.
 
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt as _;
@@ -22,9 +20,9 @@ use zeroize::Zeroizing;
 
 use super::VaultError;
 
-/// A file changed less than this many nanoseconds ago is read on each use: a second change within the
-/// resolution of the file system's timestamps could not be detected.
-const SETTLING: i64 = 2_000_000_000;
+/// A file that has changed more recently than this is read on each use: a second change within the resolution of the
+/// file system's timestamps could not be detected.
+const SETTLE_NANOS: i64 = 2_000_000_000;
 
 /// Permission bits that private files should not have. Group read access is allowed: services read files
 /// owned by root this way.
@@ -58,17 +56,17 @@ impl Stamp {
     }
 
     /// Whether the last change is so long ago that a further one would give another stamp.
-    fn settled(&self, now: WallClock) -> bool {
+    fn is_settled(&self, now: WallClock) -> bool {
         let (seconds, nanos) = self.changed;
         let changed = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
-        now.nanos().saturating_sub(changed) > SETTLING
+        now.nanos().saturating_sub(changed) > SETTLE_NANOS
     }
 }
 
 /// A file and the last value parsed from it.
 #[derive(Debug)]
 pub(super) struct WatchedFile<T> {
-    what: &'static str,
+    label: &'static str,
     pub(super) path: PathBuf,
     last: Mutex<Option<ParsedFile<T>>>,
 }
@@ -82,12 +80,12 @@ struct ParsedFile<T> {
 }
 
 impl<T> WatchedFile<T> {
-    pub(super) fn new(what: &'static str, path: &Path) -> Self {
-        Self { what, path: path.to_owned(), last: Mutex::new(None) }
+    pub(super) fn new(label: &'static str, path: &Path) -> Self {
+        Self { label, path: path.to_owned(), last: Mutex::new(None) }
     }
 
-    pub(super) fn optional(what: &'static str, path: Option<&Path>) -> Option<Self> {
-        path.map(|path| Self::new(what, path))
+    pub(super) fn optional(label: &'static str, path: Option<&Path>) -> Option<Self> {
+        path.map(|path| Self::new(label, path))
     }
 
     /// Returns the parsed content of the file. Reads and parses it again only if it has changed.
@@ -97,19 +95,19 @@ impl<T> WatchedFile<T> {
         parse: impl FnOnce(&str, &Path) -> Result<T, VaultError>,
     ) -> Result<Arc<T>, VaultError> {
         let meta =
-            std::fs::metadata(&self.path).map_err(|source| unreadable(self.what, &self.path, source))?;
+            std::fs::metadata(&self.path).map_err(|source| unreadable(self.label, &self.path, source))?;
         let stamp = Stamp::of(&meta);
 
         let last = || self.last.lock();
         if let Some(known) = last().as_ref()
             && known.stamp == Some(stamp)
-            && stamp.settled(now)
+            && stamp.is_settled(now)
         {
             return Ok(Arc::clone(&known.value));
         }
 
         // Parsing an RSA key costs more than a signature, so the same text is not parsed twice.
-        let (stamp, text) = read(self.what, &self.path)?;
+        let (stamp, text) = read(self.label, &self.path)?;
         let digest = digest(&SHA256, text.as_bytes());
         let value = match self.value_with_digest(&digest) {
             Some(value) => value,
@@ -117,7 +115,7 @@ impl<T> WatchedFile<T> {
         };
 
         *last() = Some(ParsedFile {
-            stamp: stamp.settled(now).then_some(stamp),
+            stamp: stamp.is_settled(now).then_some(stamp),
             digest,
             value: Arc::clone(&value),
         });
@@ -133,24 +131,24 @@ impl<T> WatchedFile<T> {
 
 impl WatchedFile<SigningKey> {
     pub(super) fn key(&self, now: WallClock) -> Result<Arc<SigningKey>, VaultError> {
-        self.get(now, parse_key(self.what))
+        self.get(now, parse_key(self.label))
     }
 }
 
 impl WatchedFile<Token> {
     pub(super) fn token(&self, now: WallClock) -> Result<Arc<Token>, VaultError> {
-        self.get(now, parse_token(self.what))
+        self.get(now, parse_token(self.label))
     }
 }
 
-fn unreadable(what: &'static str, path: &Path, source: std::io::Error) -> VaultError {
-    VaultError::Read { what, path: path.to_owned(), source }
+fn unreadable(label: &'static str, path: &Path, source: std::io::Error) -> VaultError {
+    VaultError::Read { what: label, path: path.to_owned(), source }
 }
 
 /// Reads a text file. Returns its text, which is zeroized when dropped, and the metadata of exactly this
 /// content.
-pub(super) fn read(what: &'static str, path: &Path) -> Result<(Stamp, Zeroizing<String>), VaultError> {
-    let unreadable = |source| unreadable(what, path, source);
+pub(super) fn read(label: &'static str, path: &Path) -> Result<(Stamp, Zeroizing<String>), VaultError> {
+    let unreadable = |source| unreadable(label, path, source);
     let file = File::open(path).map_err(unreadable)?;
     let meta = file.metadata().map_err(unreadable)?;
     let bytes = read_open(&file, SMALL_FILE).map_err(unreadable)?;
@@ -178,16 +176,16 @@ pub(super) fn key_matches_token(seed: &SigningKey, token: &ClientClaims) -> bool
     }
 }
 
-pub(super) fn parse_key(what: &'static str) -> impl Fn(&str, &Path) -> Result<SigningKey, VaultError> {
+pub(super) fn parse_key(label: &'static str) -> impl Fn(&str, &Path) -> Result<SigningKey, VaultError> {
     move |text, path| {
-        SigningKey::from_text(text).map_err(|source| VaultError::Key { what, path: path.to_owned(), source })
+        SigningKey::from_text(text).map_err(|source| VaultError::Key { what: label, path: path.to_owned(), source })
     }
 }
 
-pub(super) fn parse_token(what: &'static str) -> impl Fn(&str, &Path) -> Result<Token, VaultError> {
+pub(super) fn parse_token(label: &'static str) -> impl Fn(&str, &Path) -> Result<Token, VaultError> {
     move |text, path| {
         let claims =
-            parse_client(text).map_err(|source| VaultError::Token { what, path: path.to_owned(), source })?;
+            parse_client(text).map_err(|source| VaultError::Token { what: label, path: path.to_owned(), source })?;
         Ok(Token { jwt: SecretString::from(text.trim()), claims })
     }
 }
@@ -207,7 +205,6 @@ pub(super) struct NatsCredentials {
 }
 
 impl NatsCredentials {
-    /// Parses the two blocks of the file.
     pub(super) fn parse(text: &str, path: &Path) -> Result<Self, VaultError> {
         let unusable = |why| VaultError::NatsCredentials { path: path.to_owned(), why };
         let jwt = block(text, "USER JWT").ok_or_else(|| unusable("it does not contain a user JWT"))?;

@@ -10,14 +10,14 @@ use std::path::Path;
 use quartermaster_proto::choria::token::{ServerClaims, StandardClaims};
 use serde_json::{Value, json};
 
-/// Reports a new server token in the daemon's log, and in the audit log file `list` if there is one.
-pub(super) fn record_token(list: Option<&Path>, claims: &ServerClaims) {
+/// Reports a new server token in the daemon's log, and in the audit log if there is one.
+pub(super) fn record_token(audit_log: Option<&Path>, claims: &ServerClaims) {
     let name = &claims.identity;
     let StandardClaims { jti, public_key, iat, exp, .. } = &claims.standard;
     let (id, public_key) = (jti.as_deref(), public_key.as_deref());
     tracing::info!(target: "quartermaster::vault", host = %name, id, public_key, expires = *exp, "issued a token");
 
-    if let Some(path) = list {
+    if let Some(path) = audit_log {
         let line = json!({"name": name, "id": id, "public_key": public_key, "issued": iat, "expires": exp});
         append(path, "token", &line);
     }

@@ -8,9 +8,9 @@
 //!
 //! No other module reads signing keys, and no `Debug` output or error contains a key, a token or a password.
 //!
-//! Most methods of the handle pass a closure that gets the `Store`, which has the keys and does the signing. Three
-//! kinds of method test signing without issuing anything to a server: `trial_*` return a test credential for the caller
-//! to inspect, `probe_certificates` has HashiCorp Vault sign one, and `check_*_signer` only return success or failure.
+//! Three kinds of method test signing without issuing anything to a server: `trial_*` return a test credential for the
+//! caller to inspect, `probe_certificates` has HashiCorp Vault sign one, and `check_*_signer` only return success or
+//! failure.
 
 pub(crate) mod certificates;
 mod error;
@@ -124,18 +124,16 @@ impl fmt::Debug for SealedKey {
 pub struct VaultHandle {
     /// The address of the running actor, which is replaced when the actor restarts.
     slot: Slot<VaultKeeper>,
-    /// Whether requests are sent without a signature.
-    unsigned: bool,
+    sends_unsigned_requests: bool,
     previous_token: Arc<SecretString>,
 }
 
 impl VaultHandle {
     fn new(settings: &settings::VaultSettings) -> Self {
-        // `position` names this vault among the supervised actors, and `queue` limits its open requests.
         let slot = Slot::new(settings.position, settings.queue.get());
         Self {
             slot,
-            unsigned: settings.security == Security::Insecure,
+            sends_unsigned_requests: settings.security == Security::Insecure,
             previous_token: Arc::new(settings.previous_token.clone()),
         }
     }
@@ -145,7 +143,7 @@ impl VaultHandle {
     }
 
     /// Runs `request` on a signing thread.
-    async fn ask<T: Send + 'static>(
+    async fn run_on_worker<T: Send + 'static>(
         &self,
         request: impl FnOnce(&Store) -> Result<T, VaultError> + Send + 'static,
     ) -> Result<T, VaultError> {
@@ -160,33 +158,33 @@ impl VaultHandle {
         &self,
         body: impl Into<Zeroizing<Vec<u8>>> + Send,
     ) -> Result<Proof, VaultError> {
-        if self.unsigned {
+        if self.sends_unsigned_requests {
             // There is nothing to sign. Answering here avoids two thread switches per request.
             return Ok(Proof::Insecure);
         }
 
         let body = body.into();
-        self.ask(move |store| store.sign_request(&body)).await
+        self.run_on_worker(move |store| store.sign_request(&body)).await
     }
 
     /// The credentials for the next connect. `nonce` is the broker's challenge.
     pub async fn login(&self, nonce: Option<Vec<u8>>) -> Result<Login, VaultError> {
-        self.ask(move |store| store.login(nonce.as_deref())).await
+        self.run_on_worker(move |store| store.login(nonce.as_deref())).await
     }
 
     /// The TLS configuration for the next connect, built from the current files. `None` if TLS is off.
     pub async fn tls_config(&self) -> Result<Option<Arc<rustls::ClientConfig>>, VaultError> {
-        self.ask(Store::tls_config).await
+        self.run_on_worker(Store::tls_config).await
     }
 
     /// Our caller id: `choria=<certname>` in protocol 1, `callerid` of the token in protocol 2.
     pub async fn caller(&self) -> Result<String, VaultError> {
-        self.ask(Store::caller).await
+        self.run_on_worker(Store::caller).await
     }
 
     /// The token that servers expect in every request. Secret.
     pub async fn provisioning_token(&self) -> Result<SecretString, VaultError> {
-        self.ask(|store| Ok(store.provisioning_token())).await
+        self.run_on_worker(|store| Ok(store.provisioning_token())).await
     }
 
     /// The previous provisioning token, which some servers still expect after an operator has changed the token.
@@ -197,7 +195,7 @@ impl VaultHandle {
 
     /// The certificates for the next connect. Fails if TLS could not be set up with them.
     pub(crate) async fn tls_certificates(&self) -> Result<tls::TlsCertificates, VaultError> {
-        self.ask(Store::tls_certificates).await
+        self.run_on_worker(Store::tls_certificates).await
     }
 
     /// Verifies a host's provisioning.jwt, the token of servers in provisioning mode, with the configured key.
@@ -206,7 +204,7 @@ impl VaultHandle {
         jwt: impl Into<String> + Send,
     ) -> Result<ProvisioningClaims, VaultError> {
         let jwt = jwt.into();
-        self.ask(move |store| store.verify_provisioning(&jwt)).await
+        self.run_on_worker(move |store| store.verify_provisioning(&jwt)).await
     }
 
     /// Verifies that the tokens of running servers were valid when they were issued. They may have expired
@@ -215,18 +213,18 @@ impl VaultHandle {
         &self,
         shown: Arc<[ShownToken]>,
     ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
-        self.ask(move |store| store.verify_server_tokens(&shown)).await
+        self.run_on_worker(move |store| store.verify_server_tokens(&shown)).await
     }
 
     /// Expiry of `jwt_signing_token`, the chain issuer token that lets us issue server tokens, in Unix seconds.
     pub async fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
-        self.ask(Store::signer_expires).await
+        self.run_on_worker(Store::signer_expires).await
     }
 
     /// Issues and records a server token. Logs a warning for the host if the validity had to be corrected.
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
         let attempt_span = tracing::Span::current();
-        self.ask(move |store| attempt_span.in_scope(|| store.issue_server_token(&order, None))).await
+        self.run_on_worker(move |store| attempt_span.in_scope(|| store.issue_server_token(&order, None))).await
     }
 
     /// Issues a token that expires at `until`, in Unix seconds, or with the signing token if that is earlier.
@@ -238,7 +236,7 @@ impl VaultHandle {
         until: i64,
     ) -> Result<SecretString, VaultError> {
         let order = ServerTokenOrder { exp: None, ..order };
-        self.ask(move |store| store.issue_server_token(&order, Some(until))).await
+        self.run_on_worker(move |store| store.issue_server_token(&order, Some(until))).await
     }
 
     /// Issues and records the certificate of a server. Nothing but the key is taken from `csr`, which is PEM.
@@ -260,9 +258,8 @@ impl VaultHandle {
         let begin = {
             let name = name.clone();
             let csr = csr.clone();
-            self.ask(move |store| store.certifier()?.begin(&name, &csr, until))
+            self.run_on_worker(move |store| store.certifier()?.begin_signing(&name, &csr, until))
         };
-        // A local CA has signed or refused by now. `Remote` means that HashiCorp Vault has to be asked.
         let remote = match begin.await? {
             Signing::Done(issued) => return Ok(Ok(issued)),
             Signing::Refused(refusal) => return Ok(Err(refusal)),
@@ -272,8 +269,7 @@ impl VaultHandle {
         // Vault is asked from this task, so that no signing thread waits for the network.
         let answer = remote.sign(&name, &csr, until).await?;
         let signed_name = name.clone();
-        // `accept` checks and records the certificate that Vault has returned.
-        let issued = self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await?;
+        let issued = self.run_on_worker(move |store| store.certifier()?.verify_and_log(&name, &csr, &answer)).await?;
 
         // A real certificate shows that Vault signs, so no test certificate is needed for a while.
         remote.note_issued(&signed_name);
@@ -282,14 +278,13 @@ impl VaultHandle {
 
     /// The client for HashiCorp Vault. `None` unless Vault signs the certificates.
     async fn remote_ca(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
-        self.ask(|store| store.certifier().map_or(Ok(None), Certifier::remote)).await
+        self.run_on_worker(|store| store.certifier().map_or(Ok(None), Certifier::vault_client)).await
     }
 
-    /// Checks that `certificates.vault`, if it is set, signs certificates. None is issued to a server.
+    /// Checks that `certificates.vault`, if it is set, signs certificates now. No cached result counts. None is issued
+    /// to a server.
     pub(crate) async fn probe_certificates(&self) -> Result<(), VaultError> {
         let Some(remote) = self.remote_ca().await? else { return Ok(()) };
-        // `limits` reads Vault's role and CAs, and `try_any_name` requests test certificates until Vault signs one.
-        // `Duration::ZERO` is the maximum age of a cached result, so both ask Vault now.
         let limits = remote.limits(Duration::ZERO).await?;
 
         remote.try_any_name(&limits, Duration::ZERO).await?;
@@ -308,7 +303,7 @@ impl VaultHandle {
             pub_subjects: Vec::new(),
             exp: None,
         };
-        self.ask(move |store| Ok(store.sign_server_token(&order, None)?.jwt)).await
+        self.run_on_worker(move |store| Ok(store.sign_server_token(&order, None)?.jwt)).await
     }
 
     /// Tests a local CA by signing with it. If HashiCorp Vault signs, only its CAs are read; see
@@ -319,7 +314,7 @@ impl VaultHandle {
             vault = Some((remote.limits(Duration::ZERO).await?, remote));
         }
 
-        self.ask(move |store| store.certifier()?.try_signing(vault)).await
+        self.run_on_worker(move |store| store.certifier()?.try_signing(vault)).await
     }
 
     /// Checks that a server token could be signed. None is issued to a server.
@@ -340,7 +335,7 @@ impl VaultHandle {
         node_public: impl Into<String> + Send,
     ) -> Result<SealedKey, VaultError> {
         let node_public = node_public.into();
-        self.ask(move |store| store.seal_private_key(&pem, &node_public)).await
+        self.run_on_worker(move |store| store.seal_private_key(&pem, &node_public)).await
     }
 }
 
@@ -348,16 +343,14 @@ impl VaultHandle {
 /// failing disk.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 
-/// Holds all private keys, tokens and passwords, and signs for the rest of the process. See the module
-/// documentation.
+/// Holds all private keys, tokens and passwords, and signs for the rest of the process.
 pub struct VaultKeeper {
     workers: Workers,
     /// Each request that is waiting or in progress holds one permit.
     permits: Arc<Semaphore>,
     /// The number of all permits.
     queue: usize,
-    /// When a request last made progress.
-    progress: Rc<Cell<Instant>>,
+    last_progress: Rc<Cell<Instant>>,
     // Dropped with the actor, which tells the owner that it has ended.
     _notice: Option<ExitNotice>,
 }
@@ -366,10 +359,10 @@ impl settings::VaultSettings {
     /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
     pub fn supervised(self, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<VaultKeeper>) {
         let handle = VaultHandle::new(&self);
-        let owned = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+        let child_spec = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
             VaultKeeper::new(self.clone(), environment.clone(), Some(notice))
         });
-        (handle, owned)
+        (handle, child_spec)
     }
 
     /// Starts a vault without a supervisor on the current arbiter.
@@ -393,14 +386,14 @@ impl VaultKeeper {
 
         let workers = Workers::start(threads, store);
 
-        let progress = Rc::new(Cell::new(Instant::now()));
+        let last_progress = Rc::new(Cell::new(Instant::now()));
         let permits = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
-        Self { workers, permits, queue, progress, _notice: notice }
+        Self { workers, permits, queue, last_progress, _notice: notice }
     }
 
     fn liveness(&self) -> Liveness {
         let busy = self.queue.saturating_sub(self.permits.available_permits());
-        let idle = self.progress.get().elapsed();
+        let idle = self.last_progress.get().elapsed();
         if busy > 0 && idle > STALLED_AFTER {
             return Liveness::Stalled(format!(
                 "{busy} signing or verification requests are waiting, and none has finished for {} s",
@@ -442,14 +435,14 @@ impl<T: Send + 'static> Handler<VaultRequest<T>> for VaultKeeper {
         // The time without requests must not count as a stall.
         let was_idle = self.permits.available_permits() + 1 == self.queue;
         if was_idle {
-            self.progress.set(Instant::now());
+            self.last_progress.set(Instant::now());
         }
 
-        let progress = Rc::clone(&self.progress);
+        let last_progress = Rc::clone(&self.last_progress);
         let answer = self.workers.run(request);
         Box::pin(async move {
             let answer = answer.await;
-            progress.set(Instant::now());
+            last_progress.set(Instant::now());
             drop(permit);
             answer
         })

@@ -7,9 +7,8 @@
 //!
 //! A file that can't be read leaves its part unknown, and is never an error here.
 //!
-//! A `reply` is the configuration that the rules or the helper have produced for a server. A *caller ID* is the name by
-//! which a server's policies know a client. A *client identity* (`PolicyCaller`) is a caller ID together with the
-//! agents that the client's token allows, if those are known.
+//! A *caller ID* is the name by which a server's policies know a client. A *client identity* (`PolicyCaller`) is a
+//! caller ID together with the agents that the client's token allows, if those are known.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -115,8 +114,8 @@ impl KnownNetwork {
 
     /// The client identities of all instances' fleet connections, our own first.
     pub fn fleet_callers(&self) -> Vec<PolicyCaller> {
-        let others = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
-        std::iter::once(self.client_identity()).chain(others).collect()
+        let other_instances = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
+        std::iter::once(self.client_identity()).chain(other_instances).collect()
     }
 
     /// A digest of the addresses and the SRV domain of our own brokers. It is stored with a configuration, so that a
@@ -144,10 +143,10 @@ impl KnownNetwork {
     /// Whether the client token in this file is from the same issuer as our own. The daemon passes the token of the
     /// fleet connection, to learn whether running servers trust the issuer that choria.cfg shows.
     pub fn shares_issuer_with(&self, token_file: &Path) -> bool {
-        let NetworkTrust::Issuer { public_key: Some(ours) } = self.current().trust else { return false };
+        let NetworkTrust::Issuer { public_key: Some(own_issuer) } = self.current().trust else { return false };
         let Some(token) = files::try_read(token_file) else { return false };
 
-        issuer_of_client(&token, self.verify_key().as_ref()) == Some(ours)
+        issuer_of_client(&token, self.verify_key().as_ref()) == Some(own_issuer)
     }
 
     /// The network as the files describe it now. An unreadable file leaves its part unknown, and the connection that
@@ -180,13 +179,12 @@ impl KnownNetwork {
     /// The key that verifies provisioning.jwt, the token of new servers. In a network with tokens, it is the
     /// issuer's.
     pub(crate) fn verify_key(&self) -> Option<VerifyKey> {
-        let given = self.verify_key.as_deref()?;
+        let key_or_path = self.verify_key.as_deref()?;
 
-        // The setting is either the key itself or a path.
-        if let Ok(key) = VerifyKey::from_text(given) {
+        if let Ok(key) = VerifyKey::from_text(key_or_path) {
             return Some(key);
         }
-        VerifyKey::from_text(&files::try_read(Path::new(given))?).ok()
+        VerifyKey::from_text(&files::try_read(Path::new(key_or_path))?).ok()
     }
 
     /// The caller IDs of all instances. They are sorted, so that every instance writes the same policy.

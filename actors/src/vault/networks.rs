@@ -4,14 +4,6 @@
 //! identity there. The rules and the checks of a configuration (`reply`) call these methods to pick the network to
 //! which that configuration sends its server. In them, `self` is the network `default`, which holds the others in
 //! `declared` and is also the fallback. A network is *monitored* if we have a connection to it.
-//!
-//! `BrokerSettings` are the broker addresses and the SRV domain in a configuration. The `NetworkDirectory` maps them to
-//! a network's name in three ways:
-//!
-//! - `find` only looks at broker addresses. The first address that a network lists decides.
-//! - `named_in` also recognizes the SRV domain of `default`, if the configuration lists no brokers.
-//! - `place` also assumes `default` for brokers that no network lists. Its `Placement` has no `network` if the
-//!   deployment has only one, or if only the server's first answer will show it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,8 +76,6 @@ impl KnownNetwork {
         let name =
             directory.named_in(BrokerSettings::of(reply)).filter(|name| !directory.is_unmonitored(name))?;
 
-        // `current` describes the network as its files are now. `out_of_reach` finds a problem if the server would join
-        // none of the collectives in which we look for it.
         let problem = out_of_reach(reply, &self.named(Some(name)).current())?;
         Some(if name.is_default() {
             problem
@@ -96,9 +86,6 @@ impl KnownNetwork {
 
     /// Why a server with this configuration could not be renewed in its network. `None` also if that network is not
     /// monitored, because its servers are not meant to be renewed.
-    ///
-    /// `reprovision_obstacle` answers this for one network: the server would be outside its collectives, or its policy
-    /// would refuse a reprovision request from one of our instances.
     pub fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
         if !self.directory().has_several() {
             return self.reprovision_obstacle(reply);
@@ -112,7 +99,7 @@ impl KnownNetwork {
                 Some(format!("{obstacle} (for the network in `{}`)", name.section()))
             }
             // The configuration lists no brokers, so any network may turn out to be the server's. An obstacle is only
-            // certain if all networks have one: `collect` returns `None` as soon as one has none.
+            // certain if all networks have one.
             None if BrokerSettings::of(reply).brokers.is_none() => {
                 let obstacles: Option<Vec<_>> =
                     self.monitored().map(|network| network.reprovision_obstacle(reply)).collect();

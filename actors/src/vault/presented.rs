@@ -40,14 +40,14 @@ impl PresentedCertificate {
         PRESENTED.scope(Cell::new(None), observed).await
     }
 
-    /// The verifier calls this for a chain that it has accepted. `own` is the broker's certificate, in DER.
-    pub(super) fn report(own: &[u8], intermediates: &[CertificateDer<'_>], now: i64, is_verified: bool) {
+    /// The verifier calls this for a chain that it has accepted. `leaf` is in DER.
+    pub(super) fn report(leaf: &[u8], intermediates: &[CertificateDer<'_>], now: i64, is_verified: bool) {
         // The chain was accepted, so an issuer that has expired already is not needed.
         let issuers = intermediates.iter().filter_map(|der| validity(der)).filter(|(_, end)| *end >= now);
-        let first = issuers.chain(validity(own)).min_by_key(|(_, end)| *end);
-        let first = first.map(|(issued, expires)| Self { issued, expires, is_verified });
+        let earliest_expiring = issuers.chain(validity(leaf)).min_by_key(|(_, end)| *end);
+        let earliest_expiring = earliest_expiring.map(|(issued, expires)| Self { issued, expires, is_verified });
 
         // This fails for handshakes that are not observed.
-        let _ = PRESENTED.try_with(|presented| presented.set(first));
+        let _ = PRESENTED.try_with(|presented| presented.set(earliest_expiring));
     }
 }

@@ -71,7 +71,7 @@ impl KnownTokens {
         }
 
         if now.abs_diff(self.pruned_at) > KEEP_SECONDS {
-            self.tokens.retain(|_, (_, shown_at)| now.abs_diff(*shown_at) <= KEEP_SECONDS);
+            self.tokens.retain(|_, (_, last_presented_at)| now.abs_diff(*last_presented_at) <= KEEP_SECONDS);
             self.pruned_at = now;
         }
     }
@@ -84,8 +84,8 @@ impl KnownTokens {
         now: i64,
     ) -> Option<VerifiedServerToken> {
         let digest = digest_of(host, jwt)?;
-        if let Some((token, shown_at)) = self.tokens.get_mut(&digest) {
-            *shown_at = now;
+        if let Some((token, last_presented_at)) = self.tokens.get_mut(&digest) {
+            *last_presented_at = now;
             return Some(*token);
         }
 

@@ -36,9 +36,7 @@ use super::settings::PROVISIONER_USER;
 use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, issued, tls};
 use crate::vault::settings::VaultSettings;
 
-/// What requests are signed with.
 enum RequestSigner {
-    /// Requests are not signed.
     Insecure,
     /// Version 1 of Choria's protocol, with X.509 certificates.
     File { certificate: WatchedFile<String>, key: WatchedFile<SigningKey> },
@@ -46,7 +44,6 @@ enum RequestSigner {
     Choria(ClientFiles),
 }
 
-/// Our client token and its seed.
 struct ClientFiles {
     token: WatchedFile<Token>,
     seed: WatchedFile<SigningKey>,
@@ -78,7 +75,6 @@ pub(super) struct Store {
     verify_key_source: Option<VerifyKeySource>,
     /// The provisioning.jwt tokens whose signatures were verified.
     provisioning_tokens: TokenCache,
-    /// The same for the tokens of running servers.
     server_tokens: ServerTokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
@@ -89,7 +85,7 @@ pub(super) struct Store {
 /// `jwt_verify_cert` is either a path or the key itself.
 enum VerifyKeySource {
     File(WatchedFile<VerifyKey>),
-    Given(Arc<VerifyKey>),
+    Inline(Arc<VerifyKey>),
 }
 
 impl Store {
@@ -106,9 +102,9 @@ impl Store {
             }),
         };
         let verify_key_source =
-            settings.jwt_verify_cert.as_ref().map(|given| match VerifyKey::from_text(given) {
-                Ok(key) => VerifyKeySource::Given(Arc::new(key)),
-                Err(_) => VerifyKeySource::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
+            settings.jwt_verify_cert.as_ref().map(|key_or_path| match VerifyKey::from_text(key_or_path) {
+                Ok(key) => VerifyKeySource::Inline(Arc::new(key)),
+                Err(_) => VerifyKeySource::File(WatchedFile::new("jwt_verify_cert", Path::new(key_or_path))),
             });
 
         Self {
@@ -213,7 +209,7 @@ impl Store {
         let now = self.environment.now();
         match &self.verify_key_source {
             None => Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
-            Some(VerifyKeySource::Given(key)) => Ok(Arc::clone(key)),
+            Some(VerifyKeySource::Inline(key)) => Ok(Arc::clone(key)),
             Some(VerifyKeySource::File(file)) if !file.path.exists() => Err(VaultError::VerifyKeyUnusable),
             Some(VerifyKeySource::File(file)) => file.get(now, parse_verify_key),
         }
@@ -287,12 +283,12 @@ impl Store {
         pem: &SecretString,
         node_public: &str,
     ) -> Result<SealedKey, VaultError> {
-        let ours = KeyPair::generate(*self.environment.random()?);
-        let shared = ours.shared_secret(node_public).map_err(VaultError::Exchange)?;
+        let own_key_pair = KeyPair::generate(*self.environment.random()?);
+        let shared_secret = own_key_pair.shared_secret(node_public).map_err(VaultError::Exchange)?;
 
         let iv = self.environment.random()?;
-        let pem = encrypt_private_key(pem.expose_secret(), &shared, *iv).map_err(VaultError::Encrypt)?;
-        Ok(SealedKey { pem, ecdh_public: ours.public_hex() })
+        let pem = encrypt_private_key(pem.expose_secret(), &shared_secret, *iv).map_err(VaultError::Encrypt)?;
+        Ok(SealedKey { pem, ecdh_public: own_key_pair.public_hex() })
     }
 }
 
@@ -321,7 +317,7 @@ impl TokenCache {
         now: WallClock,
     ) -> Result<ProvisioningClaims, TokenError> {
         let digest = digest(&SHA256, jwt.as_bytes());
-        if let Some(token) = self.known(&digest, key) {
+        if let Some(token) = self.find_cached(&digest, key) {
             return token.at(now);
         }
 
@@ -336,7 +332,7 @@ impl TokenCache {
         Ok(claims)
     }
 
-    fn known(&self, digest: &Digest, key: &Arc<VerifyKey>) -> Option<Arc<SignedProvisioning>> {
+    fn find_cached(&self, digest: &Digest, key: &Arc<VerifyKey>) -> Option<Arc<SignedProvisioning>> {
         let known = self.0.lock();
         known
             .iter()
@@ -378,7 +374,7 @@ mod tests {
         let (signing, key) = key(1);
         let (signed, token) = (TokenCache::default(), token(&signing, 0));
         assert_eq!(signed.verify(&token, &key, at(10)).unwrap().ou, "site0");
-        assert!(signed.known(&digest(&SHA256, token.as_bytes()), &key).is_some());
+        assert!(signed.find_cached(&digest(&SHA256, token.as_bytes()), &key).is_some());
         assert!(matches!(signed.verify(&token, &key, at(9)), Err(TokenError::NotYetValid { .. })));
         assert!(matches!(signed.verify(&token, &key, at(1000)), Err(TokenError::Expired { .. })));
     }

@@ -23,11 +23,10 @@ use crate::vault::settings::VaultSettings;
 /// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one.
 pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig>, VaultError> {
     let tls = settings.client_tls();
-    // Without `trust`, the broker's certificate is not verified. `legacy_names` has Choria's rules for old Puppet
-    // certificates, whose common name may be the broker's only name. Without it, only alternative names count.
+    // Without `trust`, the broker's certificate is not verified.
     let trust = if settings.tls == TlsMode::Verify {
         let ca = tls.ca.as_deref().ok_or(VaultError::NotConfigured { what: "CA of the broker" })?;
-        Some(BrokerTrust::new(chain("CA", ca)?, settings.legacy_names.clone()))
+        Some(BrokerTrust::new(read_chain("CA", ca)?, settings.legacy_names.clone()))
     } else {
         None
     };
@@ -42,8 +41,8 @@ pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig
 
     match (&tls.certificate, &tls.key) {
         (Some(certificate), Some(key)) => {
-            let own_chain = chain("client certificate", certificate)?;
-            let own = certified_key(own_chain, private_key(key)?.der()).map_err(|source| {
+            let own_chain = read_chain("client certificate", certificate)?;
+            let own = certified_key(own_chain, read_private_key(key)?.der()).map_err(|source| {
                 VaultError::KeyPair { certificate: certificate.clone(), key: key.clone(), source }
             })?;
 
@@ -68,7 +67,7 @@ impl TlsCertificates {
     pub(super) fn read(settings: &VaultSettings) -> Result<Self, VaultError> {
         let files = settings.client_tls();
         let read = |what, path: &Path| -> Result<String, VaultError> {
-            Ok(chain(what, path)?.iter().map(|der| armour(der)).collect())
+            Ok(read_chain(what, path)?.iter().map(|der| armour(der)).collect())
         };
 
         Ok(Self {
@@ -96,7 +95,7 @@ impl ResolvesClientCert for OwnCertificate {
 }
 
 /// The certificates of a file, in DER. `what` describes the file in error messages.
-pub(super) fn chain(what: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, VaultError> {
+pub(super) fn read_chain(what: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, VaultError> {
     let (_, text) = files::read(what, path)?;
     parse_chain(what)(&text, path)
 }
@@ -107,7 +106,7 @@ pub(super) fn parse_chain(what: &'static str) -> impl Fn(&str, &Path) -> Result<
     }
 }
 
-pub(super) fn private_key(path: &Path) -> Result<Block, VaultError> {
+pub(super) fn read_private_key(path: &Path) -> Result<Block, VaultError> {
     let what = "private key";
     let (_, text) = files::read(what, path)?;
     pem::private_key(&text).map_err(|source| VaultError::TlsFile { what, path: path.to_owned(), source })

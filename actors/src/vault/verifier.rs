@@ -61,20 +61,20 @@ impl BrokerTrust {
         Self { authorities: authorities.into_iter().map(Into::into).collect(), legacy }
     }
 
-    fn check_name(&self, own: &PeerCertificate<'_>, host: &str) -> Result<(), CertificateDefect> {
+    fn check_name(&self, leaf: &PeerCertificate<'_>, host: &str) -> Result<(), CertificateDefect> {
         let is_listed =
             |legacy: &LegacyNames| host.parse().is_ok_and(|address| legacy.addresses.contains(&address));
-        if own.has_alternative_names() && self.legacy.as_ref().is_some_and(is_listed) {
+        if leaf.has_alternative_names() && self.legacy.as_ref().is_some_and(is_listed) {
             return Ok(());
         }
-        own.check_name(host, self.legacy.is_some())
+        leaf.check_name(host, self.legacy.is_some())
     }
 
-    /// Looks for a valid path from the broker's certificate to one of our CAs. `own` is `der` in parsed form.
+    /// Looks for a valid path from the broker's certificate to one of our CAs. `leaf` is `der` in parsed form.
     fn check_path(
         &self,
         der: &CertificateDer<'_>,
-        own: &PeerCertificate<'_>,
+        leaf: &PeerCertificate<'_>,
         intermediates: &[CertificateDer<'_>],
         algorithms: &[&dyn SignatureVerificationAlgorithm],
         now: UnixTime,
@@ -98,8 +98,8 @@ impl BrokerTrust {
                 .map(webpki::Cert::der)
                 .chain([CertificateDer::from(root.as_ref())]);
 
-            for (below, issuer) in issuers.enumerate() {
-                if let Err(refusal) = check_issuer(&issuer, below, now) {
+            for (intermediates_below, issuer) in issuers.enumerate() {
+                if let Err(refusal) = check_issuer(&issuer, intermediates_below, now) {
                     refused.replace(Some(refusal));
                     return Err(webpki::Error::UnknownIssuer);
                 }
@@ -114,13 +114,13 @@ impl BrokerTrust {
                     &anchors,
                     intermediates,
                     now,
-                    CheckedUsage,
+                    SkipUsageCheck,
                     None,
                     Some(&check_issuers),
                 )
                 .map(drop)
         });
-        verified.map_err(|error| refused.take().unwrap_or_else(|| explain(&error, own, intermediates, now)))
+        verified.map_err(|error| refused.take().unwrap_or_else(|| explain_webpki_error(&error, leaf, intermediates, now)))
     }
 }
 
@@ -128,17 +128,17 @@ fn seconds(time: UnixTime) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// `below` is the number of intermediate certificates between this issuer and the broker's certificate.
-fn check_issuer(der: &[u8], below: usize, now: UnixTime) -> Result<(), BrokerRefusal> {
+/// `intermediates_below` counts those between this issuer and the broker's certificate.
+fn check_issuer(der: &[u8], intermediates_below: usize, now: UnixTime) -> Result<(), BrokerRefusal> {
     let issuer = PeerCertificate::parse(der).ok_or(BrokerRefusal::Unreadable)?;
-    let checked = issuer.check_valid(seconds(now)).and_then(|()| issuer.check_issuer(below));
+    let checked = issuer.check_valid(seconds(now)).and_then(|()| issuer.check_issuer(intermediates_below));
     checked.map_err(|defect| BrokerRefusal::Issuer(issuer.subject(), defect))
 }
 
 /// Turns an error of webpki into a refusal that tells an operator which certificate is at fault.
-fn explain(
+fn explain_webpki_error(
     error: &webpki::Error,
-    own: &PeerCertificate<'_>,
+    leaf: &PeerCertificate<'_>,
     intermediates: &[CertificateDer<'_>],
     now: UnixTime,
 ) -> BrokerRefusal {
@@ -154,7 +154,7 @@ fn explain(
     let defect = match error {
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => None,
         // The certificate is self-signed, so the real problem is that the CA file lacks it.
-        Error::CaUsedAsEndEntity if own.subject() == own.issuer() => None,
+        Error::CaUsedAsEndEntity if leaf.subject() == leaf.issuer() => None,
         Error::CaUsedAsEndEntity => Some("is marked as a CA (CA:TRUE)".to_owned()),
         Error::UnsupportedCertVersion => {
             Some("or an intermediate certificate has X.509 version 1, which has no extensions".to_owned())
@@ -173,16 +173,16 @@ fn explain(
     };
 
     match defect {
-        Some(defect) => BrokerRefusal::Path(own.subject(), defect),
-        None => BrokerRefusal::UnknownIssuer { subject: own.subject(), issuer: own.issuer() },
+        Some(defect) => BrokerRefusal::Path(leaf.subject(), defect),
+        None => BrokerRefusal::UnknownIssuer { subject: leaf.subject(), issuer: leaf.issuer() },
     }
 }
 
 /// Leaves the extended key usage to [`PeerCertificate::check_valid`], which also accepts
 /// `anyExtendedKeyUsage`.
-struct CheckedUsage;
+struct SkipUsageCheck;
 
-impl ExtendedKeyUsageValidator for CheckedUsage {
+impl ExtendedKeyUsageValidator for SkipUsageCheck {
     fn validate(&self, _: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
         Ok(())
     }
@@ -191,8 +191,7 @@ impl ExtendedKeyUsageValidator for CheckedUsage {
 #[derive(Debug)]
 pub(super) struct BrokerVerifier {
     algorithms: &'static [&'static dyn SignatureVerificationAlgorithm],
-    /// Verifies the signatures of the handshake. Despite its name, `Unverified` only skips the certificates, which
-    /// `check` verifies.
+    /// Verifies the signatures of the handshake. The certificates are verified by `check`.
     handshake: Unverified,
     /// `None` accepts any certificate, like the Choria Provisioner without a CA.
     trust: Option<BrokerTrust>,
@@ -214,18 +213,18 @@ impl BrokerVerifier {
         host: &str,
         now: UnixTime,
     ) -> Result<(), BrokerRefusal> {
-        let own = PeerCertificate::parse(der).ok_or(BrokerRefusal::Unreadable)?;
-        let refused = |defect| BrokerRefusal::Own(own.subject(), defect);
-        own.check_key().map_err(refused)?;
+        let leaf = PeerCertificate::parse(der).ok_or(BrokerRefusal::Unreadable)?;
+        let refused = |defect| BrokerRefusal::Own(leaf.subject(), defect);
+        leaf.check_key().map_err(refused)?;
 
         let Some(trust) = &self.trust else { return Ok(()) };
-        own.check_valid(seconds(now)).map_err(refused)?;
-        trust.check_name(&own, host).map_err(refused)?;
+        leaf.check_valid(seconds(now)).map_err(refused)?;
+        trust.check_name(&leaf, host).map_err(refused)?;
 
         if trust.authorities.contains(der) {
             return Ok(());
         }
-        trust.check_path(der, &own, intermediates, self.algorithms, now)
+        trust.check_path(der, &leaf, intermediates, self.algorithms, now)
     }
 }
 

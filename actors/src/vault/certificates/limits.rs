@@ -17,10 +17,10 @@ use crate::vault::VaultSeverity;
 pub(crate) struct CaLimits {
     /// A digest of Vault's role and CAs, as far as our token may read them. A change invalidates earlier trials.
     pub(super) config_digest: u64,
-    /// The role's `allowed_domains`, which suggest names for a trial.
-    pub(super) domains: Vec<String>,
+    /// From Vault's role. They suggest names for a trial.
+    pub(super) allowed_domains: Vec<String>,
     /// Vault may not show which of its CAs signs. So a limit is only certain if all of these have it.
-    pub(super) issuers: Vec<PossibleIssuer>,
+    pub(super) possible_issuers: Vec<PossibleIssuer>,
 }
 
 /// A CA that may be the one that signs.
@@ -52,16 +52,16 @@ impl PossibleIssuer {
 impl CaLimits {
     /// The limits of a CA on this machine. `chain` and `roots` are PEM.
     pub(in crate::vault) fn of_local(chain: &str, roots: &str, now: i64) -> Self {
-        Self { issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)), ..Self::default() }
+        Self { possible_issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)), ..Self::default() }
     }
 
     fn scopes(&self) -> impl Iterator<Item = &SignerScope> {
-        self.issuers.iter().filter_map(|issuer| issuer.scope.as_ref().ok())
+        self.possible_issuers.iter().filter_map(|issuer| issuer.scope.as_ref().ok())
     }
 
     /// When the last usable CA expires, or the last of all if none is usable. Unix seconds.
     pub(super) fn expires(&self) -> Option<i64> {
-        let best = self.issuers.iter().max_by_key(|issuer| (issuer.scope.is_ok(), issuer.expires))?;
+        let best = self.possible_issuers.iter().max_by_key(|issuer| (issuer.scope.is_ok(), issuer.expires))?;
         Some(best.expires)
     }
 
@@ -70,7 +70,7 @@ impl CaLimits {
         if self.scopes().next().is_some() {
             return None;
         }
-        self.issuers.first()?.scope.as_ref().err()
+        self.possible_issuers.first()?.scope.as_ref().err()
     }
 
     /// Why no server can get a usable certificate.
@@ -93,8 +93,8 @@ impl CaLimits {
         let mut messages = Vec::new();
 
         for pattern in patterns {
-            // How many of the pattern's names the most permissive CA allows: `None` < `Part` < `All`. Without a usable
-            // CA nothing is reported here, because `defect` reports that case.
+            // The most permissive CA counts. Without a usable CA nothing is reported here, because `defect` reports
+            // that case.
             let coverage =
                 self.scopes().map(|scope| scope.coverage(pattern)).max().unwrap_or(NameCoverage::All);
             if coverage > NameCoverage::None {

@@ -1,12 +1,11 @@
-//! Issues and records the certificates of servers, with a CA on this machine or with HashiCorp Vault.
+//! Issues and logs the certificates of servers, with a CA on this machine or with HashiCorp Vault.
 //!
 //! `VaultHandle` calls [`Certifier`] on the signing threads, which must not wait for the network. So
-//! [`Certifier::begin`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either way,
+//! [`Certifier::begin_signing`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either way,
 //! a certificate is verified as the broker will verify it before a server gets it.
 //!
 //! "Vault", `VaultPki` and `RemoteCa` mean HashiCorp Vault. `VaultHandle`, `VaultSettings`, `VaultError` and
-//! `VaultEnvironment` (clock and random numbers) belong to our own vault actor. To *record* a certificate is to append
-//! it to the audit log, and has nothing to do with a server's record.
+//! `VaultEnvironment` (clock and random numbers) belong to our own vault actor.
 
 mod limits;
 mod mount;
@@ -117,12 +116,12 @@ fn verify_server(certificate: &str, roots: &str, now: i64) -> Result<(), ChainRe
     verify(&blocks(certificate, CERTIFICATE), &blocks(roots, CERTIFICATE), CertificateUse::Client, now)
 }
 
-/// The result of [`Certifier::begin`].
+/// The result of [`Certifier::begin_signing`].
 pub(super) enum Signing {
     Done(IssuedCertificate),
     /// The broker would refuse what the local CA has signed.
     Refused(ChainRefusal),
-    /// HashiCorp Vault signs. The caller sends the request, and passes the response to [`Certifier::accept`].
+    /// HashiCorp Vault signs. The caller sends the request, and passes the response to [`Certifier::verify_and_log`].
     Remote(Arc<RemoteCa>),
 }
 
@@ -177,17 +176,17 @@ impl Certifier {
     /// Signs with the local CA, or returns the client for Vault.
     ///
     /// `until` is the latest expiry, in Unix seconds, as for a rollback. Without it, `certificates.validity` applies.
-    pub(super) fn begin(
+    pub(super) fn begin_signing(
         &self,
         name: &Identity,
         csr: &str,
         until: Option<i64>,
     ) -> Result<Signing, VaultError> {
-        if let Some(remote) = self.remote()? {
+        if let Some(remote) = self.vault_client()? {
             return Ok(Signing::Remote(remote));
         }
 
-        let (ca, authority) = self.local()?;
+        let (ca, authority) = self.local_ca()?;
         let now = self.environment.now();
         let seconds = match until {
             Some(until) => until.saturating_sub(now.seconds()),
@@ -204,12 +203,12 @@ impl Certifier {
             return Ok(Signing::Refused(refusal));
         }
 
-        self.record(name, &certificate);
+        self.write_audit_log(name, &certificate);
         Ok(Signing::Done(IssuedCertificate { certificate, ca: roots }))
     }
 
     /// Tests the signing CA, and finds its limits: which names it may sign, and until when. A local CA signs a
-    /// certificate that is not recorded. If Vault signs, the caller has read its limits already.
+    /// certificate that is not written to the audit log. If Vault signs, the caller has read its limits already.
     pub(super) fn try_signing(
         &self,
         vault: Option<(Arc<CaLimits>, Arc<RemoteCa>)>,
@@ -224,7 +223,7 @@ impl Certifier {
             });
         }
 
-        let (ca, authority) = self.local()?;
+        let (ca, authority) = self.local_ca()?;
         let terms = CertificateTerms {
             now: self.environment.now(),
             seconds: 60,
@@ -240,22 +239,22 @@ impl Certifier {
         Ok(TrialCertificate { certificate, ca: roots, limits: Arc::new(limits), vault: None })
     }
 
-    /// Checks what Vault has returned for this request.
-    pub(super) fn accept(
+    /// `answer` is what Vault has returned for this request.
+    pub(super) fn verify_and_log(
         &self,
         name: &Identity,
         csr: &str,
         answer: &RemoteAnswer,
     ) -> Result<IssuedCertificate, VaultError> {
         let issued = answer
-            .checked(name, csr, self.network.trusted_ca(), self.environment.now().seconds())
+            .verify(name, csr, self.network.trusted_ca(), self.environment.now().seconds())
             .map_err(VaultError::PkiAnswer)?;
-        self.record(name, &issued.certificate);
+        self.write_audit_log(name, &issued.certificate);
         Ok(issued)
     }
 
-    /// The client for Vault, which is created on first use. `None` unless Vault signs.
-    pub(super) fn remote(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
+    /// Created on first use. `None` unless Vault signs.
+    pub(super) fn vault_client(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
         let Some(vault) = &self.settings.vault else { return Ok(None) };
 
         let mut remote = self.remote.lock();
@@ -265,8 +264,8 @@ impl Certifier {
         Ok(remote.clone())
     }
 
-    /// The local CA. It is parsed again when one of its files has changed.
-    fn local(&self) -> Result<(&LocalCa, Arc<Authority>), VaultError> {
+    /// The CA is parsed again when one of its files has changed.
+    fn local_ca(&self) -> Result<(&LocalCa, Arc<Authority>), VaultError> {
         let (Some(ca), Some(files)) = (&self.settings.ca, &self.files) else {
             return Err(VaultError::NotConfigured { what: "certificates.ca" });
         };
@@ -288,8 +287,7 @@ impl Certifier {
         Ok((ca, authority))
     }
 
-    /// Logs a certificate and appends it to the list of issued certificates.
-    fn record(&self, name: &Identity, certificate: &str) {
+    fn write_audit_log(&self, name: &Identity, certificate: &str) {
         let Some(CertificateFacts { serial, validity, .. }) = CertificateFacts::first(certificate) else {
             return;
         };

@@ -67,18 +67,14 @@ impl PkiMount {
 
     /// Reads the role and the CAs that may sign. `trusted` is the CA that our own broker connection trusts, in PEM.
     /// Without it, each chain is its own root.
-    ///
-    /// The result has what each possible CA may sign (`issuers`, empty if that is unknown), and the role's
-    /// `allowed_domains`. `remote.rs` also tests by trial what Vault will sign: the domains suggest names for such
-    /// trials, and a change of `config_digest` invalidates their results.
-    pub(super) async fn limits(
+    pub(super) async fn read_limits(
         &self,
         client: &VaultClient,
         trusted: Option<&str>,
         now: i64,
     ) -> Result<CaLimits, RequestError> {
         let role: Value = read(client, &client.api_url(&[&self.role_path()])).await?.unwrap_or_default();
-        let domains =
+        let allowed_domains =
             role.get("allowed_domains").and_then(|list| Vec::deserialize(list).ok()).unwrap_or_default();
 
         // Unless the path or the role names the issuer, any that has a key may be the one.
@@ -87,24 +83,22 @@ impl PkiMount {
             None => self.issuers_with_key(client).await?,
         };
 
-        // Everything that was read from Vault, for `config_digest`.
-        let mut seen = role.to_string();
-        let mut issuers = Vec::new();
+        let mut digest_input = role.to_string();
+        let mut possible_issuers = Vec::new();
         for name in names {
             let url = client.api_url(&[&self.mount, "issuer", &name, "json"]);
             let Some(IssuerChain { ca_chain }) = read(client, &url).await? else {
                 // This unreadable CA may be the one that signs, so the limits of the others are not certain.
-                issuers.clear();
+                possible_issuers.clear();
                 break;
             };
 
             let chain = ca_chain.join("\n");
-            // `true` is `adds_policies`: the role may add an X.509 certificate policy, so a chain that requires one is
-            // not ruled out.
-            issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
-            seen.push_str(&chain);
+            // The role may add an X.509 certificate policy, so a chain that requires one is not ruled out.
+            possible_issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
+            digest_input.push_str(&chain);
         }
-        Ok(CaLimits { config_digest: short_digest(seen.as_bytes()), domains, issuers })
+        Ok(CaLimits { config_digest: short_digest(digest_input.as_bytes()), allowed_domains, possible_issuers })
     }
 
     /// The IDs of the mount's CAs that have a private key, and so can sign. Empty if they can't be listed, or are too

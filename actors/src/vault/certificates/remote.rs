@@ -5,9 +5,6 @@
 //!
 //! The role in Vault decides what a certificate contains. A role that is too permissive could let a server take another
 //! name or pose as a broker, so such certificates are rejected here.
-//!
-//! The *limits* (`CaLimits`) are what we can read of the role and the CAs: which CAs may be the one that signs
-//! (`issuers`), when each expires, and which names it allows. Their `config_digest` changes with the role or the CAs.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -44,17 +41,16 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const LIMITS_MAX_AGE: Duration = Duration::from_secs(5);
 /// A certificate expires up to this long before its latest allowed expiry, because the request takes time and Vault's
 /// clock may be ahead.
-const END_MARGIN: Duration = Duration::from_mins(1);
+const EXPIRY_MARGIN: Duration = Duration::from_mins(1);
 /// The validity of a trial certificate. It allows for clock skew between Vault and this machine.
 const TRIAL_VALIDITY: Duration = Duration::from_mins(10);
 /// Stands for `*` in the name of a trial that is not about one server.
 const TRIAL_LABEL: &str = "quartermaster-trial";
-/// Maximum number of names in such a trial.
+/// Maximum number of names that are tried to find out whether Vault signs at all.
 const MAX_TRIAL_NAMES: usize = 8;
-/// Maximum number of concurrent requests.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
-/// Maximum length of a name in messages, in characters.
-const MAX_SHOWN: usize = 120;
+/// In characters.
+const MAX_NAME_IN_MESSAGE: usize = 120;
 
 section! {
     #[derive(Debug)]
@@ -104,8 +100,7 @@ pub(in crate::vault) struct RemoteCa {
     has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
     trial_lock: Mutex<()>,
-    /// The recent results for each name, and the rate limit of trials. `reset_if_changed` drops the results when the
-    /// role or the CAs have changed.
+    /// The recent results for each name, and the rate limit of trials.
     trials: parking_lot::Mutex<TrialLog>,
 }
 
@@ -171,7 +166,7 @@ impl RemoteCa {
         // Vault refuses a certificate that would outlast its CA. If several CAs may be the one that signs,
         // try the lifetime that each allows, the longest first.
         let mut lifetimes: BTreeSet<_> = limits
-            .issuers
+            .possible_issuers
             .iter()
             .filter_map(|ca| Some(self.lifetime_until(ca.expires)?.min(validity)))
             .collect();
@@ -204,7 +199,7 @@ impl RemoteCa {
         // Vault adds the lifetime to its own clock, which is further ahead than the margin allows for. Try once more,
         // with a lifetime that is shorter by the excess and another margin.
         let lifetime = self.lifetime_until(until).unwrap_or_default();
-        let shorter = lifetime.saturating_sub(excess + END_MARGIN.min(lifetime / 20));
+        let shorter = lifetime.saturating_sub(excess + EXPIRY_MARGIN.min(lifetime / 20));
         let answer = self.sign_for(name, csr, shorter, limits).await?;
         if answer.time_beyond(until).is_some() {
             let end = rfc3339(until);
@@ -226,7 +221,7 @@ impl RemoteCa {
     /// The longest validity that ends before this date. The margin takes at most 5% of the time left.
     fn lifetime_until(&self, date: i64) -> Option<Duration> {
         let left = self.time_until(date)?;
-        let margin = END_MARGIN.min(left / 20);
+        let margin = EXPIRY_MARGIN.min(left / 20);
         Some(left.saturating_sub(margin))
     }
 
@@ -234,11 +229,11 @@ impl RemoteCa {
     /// request share its result, even an error.
     pub(in crate::vault) async fn limits(&self, max_age: Duration) -> Result<Arc<CaLimits>, VaultError> {
         let Some(mount) = &self.mount else { return Ok(Arc::default()) };
-        let asked = Instant::now();
+        let requested_at = Instant::now();
 
         let mut last = self.limits.lock().await;
         if let Some((read_at, result)) = last.as_ref() {
-            let was_read_meanwhile = *read_at > asked;
+            let was_read_meanwhile = *read_at > requested_at;
             let is_fresh = result.is_ok() && read_at.elapsed() < max_age;
             if was_read_meanwhile || is_fresh {
                 return result.clone().map_err(VaultError::PkiRequest);
@@ -247,7 +242,7 @@ impl RemoteCa {
 
         let trusted = self.network.trusted_ca();
         let now = self.environment.now().seconds();
-        let result = mount.limits(&self.client, trusted.as_deref(), now).await.map(Arc::new);
+        let result = mount.read_limits(&self.client, trusted.as_deref(), now).await.map(Arc::new);
         *last = Some((Instant::now(), result.clone()));
         result.map_err(VaultError::PkiRequest)
     }
@@ -258,7 +253,7 @@ impl RemoteCa {
     /// `is_urgent` bypasses the rate limit. A very recent result for the name, or a known outage of Vault, is still
     /// used instead of a request.
     pub(super) async fn trial(&self, name: &Identity, limits: &CaLimits, is_urgent: bool) -> TrialResult {
-        let _turn = self.trial_lock.lock().await;
+        let _trial_guard = self.trial_lock.lock().await;
         self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
         let plan = self.trials.lock().plan(name, is_urgent, Instant::now());
         if let TrialPlan::Use(result) = plan {
@@ -283,7 +278,7 @@ impl RemoteCa {
         self.has_fixed_ttl.store(is_denied, Ordering::Relaxed);
 
         let now = self.environment.now().seconds();
-        answer.checked(name, csr, self.network.trusted_ca(), now).map_err(VaultError::PkiAnswer)?;
+        answer.verify(name, csr, self.network.trusted_ca(), now).map_err(VaultError::PkiAnswer)?;
         Ok(())
     }
 
@@ -296,12 +291,12 @@ impl RemoteCa {
         max_age: Duration,
     ) -> Result<Vec<(Identity, TrialRefusal)>, TrialRefusal> {
         // A trial that is under way may give the answer.
-        let turn = self.trial_lock.lock().await;
+        let trial_guard = self.trial_lock.lock().await;
         self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
         if self.trials.lock().has_signed_within(max_age, Instant::now()) {
             return Ok(Vec::new());
         }
-        drop(turn);
+        drop(trial_guard);
 
         // The name in the last usable certificate is tried first.
         let last_name = self.trials.lock().last_name().cloned();
@@ -321,8 +316,8 @@ impl RemoteCa {
     /// and the role's domains.
     fn trial_names(&self, limits: &CaLimits) -> Vec<Identity> {
         let patterns = &self.settings.names;
-        let of_role = limits.domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
-        let texts = patterns.iter().cloned().chain(self.last_recorded()).chain(of_role);
+        let of_role = limits.allowed_domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
+        let texts = patterns.iter().cloned().chain(self.last_name_in_audit_log()).chain(of_role);
 
         let mut names = Vec::new();
         for name in texts.filter_map(|text| Identity::parse(&text.replace('*', TRIAL_LABEL)).ok()) {
@@ -335,8 +330,8 @@ impl RemoteCa {
         names
     }
 
-    /// The name in the last line of `settings.record`, the audit log with one JSON line for each issued certificate.
-    fn last_recorded(&self) -> Option<String> {
+    /// The audit log has one JSON line for each issued certificate.
+    fn last_name_in_audit_log(&self) -> Option<String> {
         const TAIL: u64 = 1024;
         let mut file = File::open(self.settings.record.as_ref()?).ok()?;
         file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL))).ok()?;
@@ -378,7 +373,7 @@ impl RemoteAnswer {
 
     /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA that our
     /// own broker connection trusts.
-    pub(super) fn checked(
+    pub(super) fn verify(
         &self,
         name: &Identity,
         csr: &str,
@@ -400,7 +395,7 @@ impl RemoteAnswer {
         let common_name = facts.common_name.as_deref().unwrap_or_default();
         let mut names = std::iter::once(common_name).chain(facts.names.iter().map(String::as_str));
         if let Some(other) = names.find(|other| !other.eq_ignore_ascii_case(name.as_str())) {
-            let other = escape_bounded(other, MAX_SHOWN);
+            let other = escape_bounded(other, MAX_NAME_IN_MESSAGE);
             return Err(format!(
                 "it has the name {other:?}: set `use_csr_common_name=false` and `use_csr_sans=false` in the role"
             ));

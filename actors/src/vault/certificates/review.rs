@@ -29,7 +29,6 @@ impl VaultHandle {
         let mut review = PkiReview::default();
         let Some(remote) = self.remote_ca().await? else { return Ok(review) };
 
-        // `keep_alive` renews the token, and finds out how long renewals can keep it valid.
         let token_life = remote.client.keep_alive().await.map_err(VaultError::PkiRequest)?;
         review.check_token(token_life);
 
@@ -68,14 +67,12 @@ impl PkiReview {
             TokenLife::EndsIn(left) => {
                 format!("the token expires in {}, and renewal cannot extend that: {fix}", rounded(left))
             }
-            // Renewals extend the token so far, but may stop at a maximum that Vault doesn't show.
             TokenLife::Renewed => {
                 format!(
                     "the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
                     {fix}"
                 )
             }
-            // `Unknown`: the token may neither look itself up nor renew itself, or is not valid.
             TokenLife::Unknown => {
                 "the Vault token cannot be renewed, and its expiry was not checked: grant it \
                 `auth/token/lookup-self` and `auth/token/renew-self`, as Vault's `default` policy does"
@@ -87,10 +84,9 @@ impl PkiReview {
 
     /// Requests trial certificates for names that `certificates.names` allows, until Vault signs one.
     async fn check_signing(&mut self, remote: &RemoteCa, limits: &CaLimits) {
-        // `refused` has the names that Vault refused before it signed one. `Duration::ZERO` means that a certificate
-        // that Vault has signed recently is not enough.
-        let refused = match remote.try_any_name(limits, Duration::ZERO).await {
-            Ok(refused) => refused,
+        // A certificate that Vault has signed recently is not enough here.
+        let refused_names = match remote.try_any_name(limits, Duration::ZERO).await {
+            Ok(refused_names) => refused_names,
             Err(refusal) => {
                 let help = if refusal.may_depend_on_name() {
                     "; if Vault only signs for certain servers, put one of them first in `certificates.names`"
@@ -113,17 +109,16 @@ impl PkiReview {
                 policy";
             self.add(VaultSeverity::Warn, VAULT_CA, warning.to_owned());
         }
-        if let Some((name, refusal)) = refused.first() {
+        if let Some((name, refusal)) = refused_names.first() {
             let warning =
                 format!("Vault signs only some of the names in `certificates.names`; for {name}, {refusal}");
             self.add(VaultSeverity::Warn, VAULT_CA, warning);
         }
     }
 
-    /// Checks when the signing CA expires. `limits.issuers` has every CA that may be the one that signs, so the check
-    /// needs exactly one.
+    /// Checks when the signing CA expires. That is only possible if exactly one CA may be the one that signs.
     fn check_issuer(&mut self, remote: &RemoteCa, limits: &CaLimits) {
-        let [issuer] = limits.issuers.as_slice() else {
+        let [issuer] = limits.possible_issuers.as_slice() else {
             let warning = "the CA was not checked, because Vault does not show which issuer signs: check that the role's \
                            `issuer_ref` exists, and that the token may read the role";
             self.add(VaultSeverity::Warn, VAULT_CA, warning.to_owned());

@@ -22,22 +22,22 @@ use tokio::time::Instant;
 use crate::vault::VaultError;
 
 /// How long any result is reused. After that, a refusal may be retried, and an urgent check gets a new trial.
-const FRESH: Duration = Duration::from_secs(30);
+const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a successful result is reused by checks that are not urgent.
-const SIGNED_FRESH: Duration = Duration::from_hours(1);
+const SUCCESS_LIFETIME: Duration = Duration::from_hours(1);
 /// After the first `BURST`, a new name that is not urgent only gets a trial if Vault has signed nothing for this
 /// long.
 pub(super) const TRIAL_EVERY: Duration = Duration::from_hours(1);
-/// After startup, or a change of role or CAs, this many names get a trial certificate within `BURST_LASTS`. The same
-/// number limits the requests in each `ASKING_WINDOW`.
+/// After startup, or a change of role or CAs, this many names get a trial certificate within `BURST_DURATION`. The same
+/// number limits the requests in each `REQUEST_WINDOW`.
 const BURST: u16 = 16;
-const BURST_LASTS: Duration = Duration::from_mins(5);
+const BURST_DURATION: Duration = Duration::from_mins(5);
 /// The first delay after a certificate that can't be used. It grows to `TRIAL_EVERY`.
 const UNUSABLE_DELAY: Duration = Duration::from_mins(5);
 /// How often old results are dropped.
 const PRUNE_EVERY: Duration = Duration::from_mins(1);
 /// Once Vault has been asked `BURST` times in this time, trials that are not urgent have to wait.
-const ASKING_WINDOW: Duration = Duration::from_secs(10);
+const REQUEST_WINDOW: Duration = Duration::from_secs(10);
 
 /// Why Vault has signed no usable certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,7 +99,7 @@ struct Outage {
 impl Outage {
     fn next_trial(&self) -> Instant {
         if !self.refusal.is_signed {
-            return self.last_trial + FRESH;
+            return self.last_trial + RESULT_LIFETIME;
         }
 
         // Vault stores unusable certificates too, so back off exponentially.
@@ -111,15 +111,15 @@ impl Outage {
 /// The latest results, for one state of role and CAs.
 #[derive(Default)]
 pub(super) struct TrialLog {
-    /// A digest of that state, and when it was first seen.
+    /// A digest of the role and the CAs, and when it was first seen.
     config_digest: Option<(u64, Instant)>,
     results: HashMap<Identity, (Instant, TrialResult)>,
     pruned_at: Option<Instant>,
     outage: Option<Outage>,
-    /// When Vault was last asked, the latest `BURST` times.
-    asked: VecDeque<Instant>,
-    /// The number of usable certificates, and the time of the last.
-    signed: u16,
+    /// Of the latest `BURST` requests.
+    request_times: VecDeque<Instant>,
+    /// These two only count usable certificates.
+    signed_count: u16,
     signed_at: Option<Instant>,
     /// The name in the last usable certificate. `remote.rs` tries it first when it tests whether Vault signs at all, so
     /// it is kept when the role or the CAs change.
@@ -133,8 +133,8 @@ impl TrialLog {
             return;
         }
 
-        let Self { asked, last_name, .. } = std::mem::take(self);
-        *self = Self { config_digest: Some((config_digest, now)), asked, last_name, ..Self::default() };
+        let Self { request_times, last_name, .. } = std::mem::take(self);
+        *self = Self { config_digest: Some((config_digest, now)), request_times, last_name, ..Self::default() };
     }
 
     /// Whether Vault has signed a usable certificate within `age`, and has had no outage since.
@@ -149,32 +149,32 @@ impl TrialLog {
     /// Decides whether this name gets a trial now. The first rule that applies decides:
     ///
     /// 1. During an outage, every name gets the outage's refusal until the next trial is due.
-    /// 2. A result that is younger than `FRESH` is reused.
+    /// 2. A result that is younger than `RESULT_LIFETIME` is reused.
     /// 3. An urgent trial goes ahead, because its caller has a rate limit of its own.
     /// 4. A refused name is asked again in its turn, and stays refused until then.
-    /// 5. A success is reused for `SIGNED_FRESH`.
+    /// 5. A success is reused for `SUCCESS_LIFETIME`.
     /// 6. Any other name gets a trial if the limits allow one, and is otherwise assumed to work.
     pub(super) fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
         if let Some(outage) = &self.outage {
-            let is_time = now >= outage.next_trial();
-            return if is_time { TrialPlan::Ask } else { TrialPlan::Use(Err(outage.refusal.clone())) };
+            let is_trial_due = now >= outage.next_trial();
+            return if is_trial_due { TrialPlan::Ask } else { TrialPlan::Use(Err(outage.refusal.clone())) };
         }
 
-        let is_rate_exceeded = self.asked.len() >= usize::from(BURST)
-            && self.asked.front().is_some_and(|first| now < *first + ASKING_WINDOW);
-        let is_new_config = self.config_digest.is_some_and(|(_, since)| now < since + BURST_LASTS);
+        let is_rate_exceeded = self.request_times.len() >= usize::from(BURST)
+            && self.request_times.front().is_some_and(|first| now < *first + REQUEST_WINDOW);
+        let is_new_config = self.config_digest.is_some_and(|(_, since)| now < since + BURST_DURATION);
         // Whether another trial certificate may be added to those that Vault stores.
-        let may_sign = (is_new_config && self.signed < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
+        let may_sign = (is_new_config && self.signed_count < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
 
         match self.results.get(name) {
-            Some((at, result)) if now < *at + FRESH => TrialPlan::Use(result.clone()),
+            Some((at, result)) if now < *at + RESULT_LIFETIME => TrialPlan::Use(result.clone()),
             _ if is_urgent => TrialPlan::Ask,
             // The more names are refused, the longer each waits, so that all get their turn.
             Some((at, Err(_))) if !is_rate_exceeded && now >= *at + self.refusal_retry_interval() => {
                 TrialPlan::Ask
             }
             Some((_, Err(refusal))) => TrialPlan::Use(Err(refusal.clone())),
-            Some((at, Ok(()))) if now < *at + SIGNED_FRESH => TrialPlan::Use(Ok(())),
+            Some((at, Ok(()))) if now < *at + SUCCESS_LIFETIME => TrialPlan::Use(Ok(())),
             _ if may_sign && !is_rate_exceeded => TrialPlan::Ask,
             _ => TrialPlan::Use(Ok(())),
         }
@@ -184,18 +184,18 @@ impl TrialLog {
     fn refusal_retry_interval(&self) -> Duration {
         let refused = self.results.values().filter(|(_, result)| result.is_err()).count();
         let windows = u32::try_from(refused / usize::from(BURST)).unwrap_or(u32::MAX);
-        ASKING_WINDOW.saturating_mul(windows).min(SIGNED_FRESH)
+        REQUEST_WINDOW.saturating_mul(windows).min(SUCCESS_LIFETIME)
     }
 
     pub(crate) fn note_trial(&mut self, name: &Identity, result: &TrialResult, now: Instant) {
-        self.asked.push_back(now);
-        if self.asked.len() > usize::from(BURST) {
-            self.asked.pop_front();
+        self.request_times.push_back(now);
+        if self.request_times.len() > usize::from(BURST) {
+            self.request_times.pop_front();
         }
 
         match result {
             Ok(()) => self.note_signed(name, now),
-            Err(refusal) if refusal.may_depend_on_name() => self.keep(name, result.clone(), now),
+            Err(refusal) if refusal.may_depend_on_name() => self.store_result(name, result.clone(), now),
             Err(refusal) => {
                 let began = self.outage.as_ref().map_or(now, |outage| outage.began);
                 self.outage = Some(Outage { refusal: refusal.clone(), began, last_trial: now });
@@ -206,16 +206,16 @@ impl TrialLog {
     /// Notes a usable certificate, of a trial or a real one. That ends an outage, and replaces an earlier refusal of
     /// this name.
     pub(crate) fn note_signed(&mut self, name: &Identity, now: Instant) {
-        self.signed = self.signed.saturating_add(1);
+        self.signed_count = self.signed_count.saturating_add(1);
         self.signed_at = Some(now);
         self.last_name = Some(name.clone());
-        self.keep(name, Ok(()), now);
+        self.store_result(name, Ok(()), now);
     }
 
     /// Stores the result for one name. Vault has decided about that name, so any outage is over.
-    fn keep(&mut self, name: &Identity, result: TrialResult, now: Instant) {
+    fn store_result(&mut self, name: &Identity, result: TrialResult, now: Instant) {
         if self.pruned_at.is_none_or(|at| now >= at + PRUNE_EVERY) {
-            self.results.retain(|_, (at, _)| now < *at + SIGNED_FRESH);
+            self.results.retain(|_, (at, _)| now < *at + SUCCESS_LIFETIME);
             self.pruned_at = Some(now);
         }
 

@@ -37,7 +37,7 @@ struct PkiCondition {
     ca_expires: Option<i64>,
     /// When role and CA were last read. A problem clears it, so that they are read again next
     /// time.
-    inspected: Option<Instant>,
+    inspected_at: Option<Instant>,
 }
 
 impl PkiWatch {
@@ -96,23 +96,21 @@ impl PkiWatch {
         }
 
         let life = remote.client.keep_alive().await.map_err(unavailable)?;
-        // `EndsIn` means that no renewal extends the token any further. Only then is there a date to warn of.
+        // There is only a date to warn of if no renewal extends the token any further.
         let token_expires = match life {
             TokenLife::EndsIn(left) => Some(clock::now().seconds().saturating_add_unsigned(left.as_secs())),
             _ => None,
         };
-        // `Unknown`: the token is invalid, or may not look itself up. An expired token is such a case, so the known
-        // date is kept here, and only replaced at the end, after the inspection has succeeded with the token.
+        // An expired token has the life `Unknown`, so the known date is kept here, and only replaced at the end, after
+        // the inspection has succeeded with the token.
         if life != TokenLife::Unknown {
             self.condition().token_expires = token_expires;
         }
 
-        if self.condition().inspected.is_some_and(|at| at.elapsed() < INSPECT_EVERY) {
+        if self.condition().inspected_at.is_some_and(|at| at.elapsed() < INSPECT_EVERY) {
             return Ok(());
         }
 
-        // Reads the role and the CAs that may sign; `ZERO` bypasses the cache. A `defect` is a reason for which the
-        // broker would refuse every certificate of such a CA.
         let limits = remote.limits(Duration::ZERO).await.map_err(|error| chain(&error))?;
         self.condition().ca_expires = limits.expires();
         if limits.defect().is_none() {
@@ -124,7 +122,7 @@ impl PkiWatch {
 
         let mut condition = self.condition();
         condition.token_expires = token_expires;
-        condition.inspected = Some(Instant::now());
+        condition.inspected_at = Some(Instant::now());
 
         limits.defect().map_or(Ok(()), Err)
     }
@@ -134,7 +132,7 @@ impl PkiWatch {
         let problem = cause.map(|cause| format!("no certificate can be issued: {cause}"));
         let mut condition = self.condition();
         if problem.is_some() {
-            condition.inspected = None;
+            condition.inspected_at = None;
         }
         if condition.problem == problem {
             return;
