@@ -17,11 +17,11 @@ use url::Url;
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::rate_limit::RateLimit;
-use crate::trust::trusting;
+use crate::trust::tls_config_trusting;
 use crate::{HttpLimits, HttpResponse, Method, RequestError, SetupError};
 
 /// Initial buffer size if the response has no content length.
-const USUAL_BODY: usize = 64 * 1024;
+const DEFAULT_BODY_CAPACITY: usize = 64 * 1024;
 
 pub struct HttpClient {
     client: Client,
@@ -43,7 +43,7 @@ impl HttpClient {
             let name = || path.display().to_string();
             let pem = read_any_text(path, SMALL_FILE)
                 .map_err(|source| SetupError::File { path: name(), source })?;
-            let tls = trusting(&pem).ok_or_else(|| SetupError::Certificates { path: name() })?;
+            let tls = tls_config_trusting(&pem).ok_or_else(|| SetupError::Certificates { path: name() })?;
             builder = builder.tls_backend_preconfigured(tls);
         } else if url.scheme() == "http" {
             // Plain HTTP needs no authorities, so don't load those of the system, which may have none.
@@ -60,10 +60,10 @@ impl HttpClient {
 
     /// Whether requests are delayed, because the server has asked for fewer of them.
     pub fn is_paused(&self) -> bool {
-        self.rate_limit.held_until().is_some()
+        self.rate_limit.paused_until().is_some()
     }
 
-    /// A body is JSON.
+    /// `body` is sent as JSON.
     pub async fn send(
         &self,
         method: Method,
@@ -100,7 +100,7 @@ impl HttpClient {
 
         loop {
             self.wait_for_rate_limit(deadline).await?;
-            let response = self.prepare(method, url, headers, body.clone())?.send().await.map_err(failed)?;
+            let response = self.build_request(method, url, headers, body.clone())?.send().await.map_err(request_error)?;
 
             match self.rate_limit.retry_at(response.status(), response.headers(), repetitions) {
                 Some(at) if at <= deadline => sleep_until(at).await,
@@ -111,7 +111,7 @@ impl HttpClient {
     }
 
     async fn wait_for_rate_limit(&self, deadline: Instant) -> Result<(), RequestError> {
-        while let Some(until) = self.rate_limit.held_until() {
+        while let Some(until) = self.rate_limit.paused_until() {
             if until > deadline {
                 return Err(RequestError(
                     "the service is rate-limiting requests, and its `Retry-After` delay is \
@@ -124,7 +124,7 @@ impl HttpClient {
         Ok(())
     }
 
-    fn prepare(
+    fn build_request(
         &self,
         method: Method,
         url: &Url,
@@ -154,10 +154,10 @@ impl HttpClient {
     /// where possible.
     async fn read_body(&self, mut response: Response) -> Result<Zeroizing<Vec<u8>>, RequestError> {
         // Reserve the room at once, because a buffer that grows leaves an unwiped copy.
-        let room =
-            response.content_length().and_then(|length| usize::try_from(length).ok()).unwrap_or(USUAL_BODY);
-        let mut body = Zeroizing::new(Vec::with_capacity(room.min(self.max_body)));
-        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        let capacity =
+            response.content_length().and_then(|length| usize::try_from(length).ok()).unwrap_or(DEFAULT_BODY_CAPACITY);
+        let mut body = Zeroizing::new(Vec::with_capacity(capacity.min(self.max_body)));
+        while let Some(chunk) = response.chunk().await.map_err(request_error)? {
             if body.len() + chunk.len() > self.max_body {
                 return Err(RequestError(format!(
                     "the response is too large: more than {} bytes",
@@ -185,7 +185,7 @@ fn next_link(header: &HeaderValue) -> Option<String> {
     Some(address.to_owned())
 }
 
-fn failed(error: reqwest::Error) -> RequestError {
+fn request_error(error: reqwest::Error) -> RequestError {
     // The URL may contain the name of a secret.
     RequestError(causes(&error.without_url()))
 }

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 /// The timer renews at least this often, so that nearly the whole period is left when an outage begins.
 const RENEW_EVERY: Duration = Duration::from_mins(5);
 
-/// What becomes of a token.
+/// How long a token can be kept valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenLife {
     /// It may neither look itself up nor renew itself, or is not valid.
@@ -29,7 +29,7 @@ pub enum TokenLife {
     EndsIn(Duration),
 }
 
-/// What a token finds when it looks itself up. All times are in seconds, and 0 if they don't apply.
+/// The response of `auth/token/lookup-self`. All times are in seconds, and 0 if they don't apply.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct TokenProperties {
@@ -76,23 +76,23 @@ impl TokenLease {
         self.properties.is_none_or(|properties| properties.renewable)
     }
 
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn time_left(&self) -> Duration {
         self.ttl.saturating_sub(self.since.elapsed())
     }
 
     /// Whether a request has to renew it first.
-    pub(crate) fn is_running_out(&self) -> bool {
-        self.left() < self.ttl / 3
+    pub(crate) fn is_about_to_expire(&self) -> bool {
+        self.time_left() < self.ttl / 3
     }
 
     /// Whether the timer renews it now, or logs in again if it can't be renewed. A new token is renewed at
     /// once, because only that shows whether renewal works.
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn is_renewal_due(&self) -> bool {
         if !self.may_be_renewable() {
-            return self.is_running_out();
+            return self.is_about_to_expire();
         }
 
-        let is_third_used = self.left() < self.ttl / 3 * 2;
+        let is_third_used = self.time_left() < self.ttl / 3 * 2;
         self.renewal == LastRenewal::NotTried || is_third_used || self.since.elapsed() >= RENEW_EVERY
     }
 
@@ -109,7 +109,7 @@ impl TokenLease {
         if self.ttl.is_zero() && properties.creation_ttl == 0 {
             TokenLife::Endless
         } else if !is_renewed || has_reached_maximum {
-            TokenLife::EndsIn(self.left())
+            TokenLife::EndsIn(self.time_left())
         } else if properties.explicit_max_ttl > 0 {
             let age = u64::try_from(now.saturating_sub(properties.creation_time)).unwrap_or(0);
             TokenLife::EndsIn(Duration::from_secs(properties.explicit_max_ttl.saturating_sub(age)))

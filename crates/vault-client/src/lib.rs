@@ -74,26 +74,26 @@ pub type IsPrivate = fn(&Path, u32) -> bool;
 
 /// Whether others in the network can't read requests to this address.
 pub fn is_confidential(url: &Url) -> bool {
-    let is_here = match url.host() {
+    let is_loopback = match url.host() {
         Some(Host::Ipv4(host)) => host.is_loopback(),
         Some(Host::Ipv6(host)) => host.is_loopback(),
         Some(Host::Domain(host)) => host == "localhost",
         None => false,
     };
-    url.scheme() == "https" || url.scheme() == "http" && is_here
+    url.scheme() == "https" || url.scheme() == "http" && is_loopback
 }
 
 /// Reads a credential from a file with a single line.
 pub fn read_credential(path: &Path, is_private: IsPrivate) -> Result<Zeroizing<String>, SetupError> {
-    let file = |source| SetupError::File { path: path.display().to_string(), source };
-    let handle = std::fs::File::open(path).map_err(file)?;
-    let about = handle.metadata().map_err(file)?;
-    let mode = about.permissions().mode() & 0o7777;
+    let file_error = |source| SetupError::File { path: path.display().to_string(), source };
+    let handle = std::fs::File::open(path).map_err(file_error)?;
+    let metadata = handle.metadata().map_err(file_error)?;
+    let mode = metadata.permissions().mode() & 0o7777;
     if !is_private(path, mode) {
         return Err(SetupError::TooOpen { path: path.display().to_string(), mode });
     }
-    let bytes = read_open(&handle, MAX_CREDENTIAL).map_err(file)?;
-    let mut text = decode(&bytes).map_err(|error| file(std::io::Error::other(error)))?;
+    let bytes = read_open(&handle, MAX_CREDENTIAL).map_err(file_error)?;
+    let mut text = decode(&bytes).map_err(|error| file_error(std::io::Error::other(error)))?;
     let length = text.trim_end_matches(['\r', '\n']).len();
     text.truncate(length);
     Ok(text)

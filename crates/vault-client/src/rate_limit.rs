@@ -12,12 +12,12 @@ use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use tokio::time::Instant;
 
 /// The delays before each repetition if the server names none.
-const OWN_DELAYS_MS: [u64; 4] = [100, 300, 600, 1_100];
+const DEFAULT_DELAYS_MS: [u64; 4] = [100, 300, 600, 1_100];
 /// A mistake in `Retry-After` must neither cause a busy loop nor end all requests for days.
-const MIN_HOLD: Duration = Duration::from_millis(100);
-const MAX_HOLD: Duration = Duration::from_mins(5);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_mins(5);
 
-/// Until when a server wants no request. It holds for all requests of a client, because the server counts
+/// The time until which the server wants no request. It applies to all requests of a client, because the server counts
 /// them together.
 #[derive(Default)]
 pub(crate) struct RateLimit(Mutex<Option<Instant>>);
@@ -28,7 +28,7 @@ impl RateLimit {
     }
 
     /// `None` if a request may be sent now.
-    pub(crate) fn held_until(&self) -> Option<Instant> {
+    pub(crate) fn paused_until(&self) -> Option<Instant> {
         self.lock().filter(|until| *until > Instant::now())
     }
 
@@ -46,13 +46,13 @@ impl RateLimit {
         }
 
         let Some(delay) = retry_after(headers) else {
-            let delay = OWN_DELAYS_MS.get(repetitions).filter(|_| is_limited)?;
+            let delay = DEFAULT_DELAYS_MS.get(repetitions).filter(|_| is_limited)?;
             return Some(Instant::now() + Duration::from_millis(*delay));
         };
 
-        let until = Instant::now() + delay.clamp(MIN_HOLD, MAX_HOLD);
-        let mut held_until = self.lock();
-        *held_until = (*held_until).max(Some(until));
+        let until = Instant::now() + delay.clamp(MIN_PAUSE, MAX_PAUSE);
+        let mut paused_until = self.lock();
+        *paused_until = (*paused_until).max(Some(until));
 
         // After 503, a request may have had an effect, so only later ones wait.
         is_limited.then_some(until)
@@ -112,7 +112,7 @@ mod tests {
             let limit = RateLimit::default();
             let retry_at = limit.retry_at(status.try_into().unwrap(), headers, repetitions);
 
-            assert_eq!((retry_at.is_some(), limit.held_until().is_some()), (is_repeated, holds), "{status}");
+            assert_eq!((retry_at.is_some(), limit.paused_until().is_some()), (is_repeated, holds), "{status}");
         }
     }
 }

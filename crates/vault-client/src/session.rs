@@ -32,8 +32,8 @@ const MAX_MESSAGE: usize = 200;
 
 /// The pause after a refused login. It grows up to the longest, because five failures in a row lock a role
 /// for 15 minutes.
-const FIRST_PAUSE: Duration = Duration::from_secs(30);
-const LONGEST_PAUSE: Duration = Duration::from_mins(16);
+const FIRST_LOGIN_PAUSE: Duration = Duration::from_secs(30);
+const MAX_LOGIN_PAUSE: Duration = Duration::from_mins(16);
 /// The bounds of [`VaultClient::keep_alive_interval`].
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -95,7 +95,7 @@ impl VaultClient {
     /// Doesn't connect yet, but checks that the credential file can be read.
     pub fn new(access: VaultAccess) -> Result<Self, SetupError> {
         let base =
-            base(&access.address).ok_or_else(|| SetupError::Address(without_credentials(&access.address)))?;
+            api_base_url(&access.address).ok_or_else(|| SetupError::Address(without_credentials(&access.address)))?;
         if access.path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(SetupError::Mount(access.path));
         }
@@ -167,7 +167,7 @@ impl VaultClient {
         Ok(response)
     }
 
-    /// Reads something that the token need not be allowed to read, so a refusal causes no new login.
+    /// For optional reads: the token may lack the permission, so a refusal causes no new login.
     pub async fn get_if_allowed(&self, url: &Url) -> Result<HttpResponse, RequestError> {
         let token = self.token().await?;
         self.request(Method::Get, url, Some(&token), None).await
@@ -188,12 +188,12 @@ impl VaultClient {
     pub async fn keep_alive(&self) -> Result<TokenLife, RequestError> {
         let mut session = self.session.lock().await;
         let lease = match session.as_ref() {
-            Some(held) => self.replacement(held).await.unwrap_or_else(|| held.clone()),
+            Some(current) => self.changed_token_from_file(current).await.unwrap_or_else(|| current.clone()),
             None => self.login().await?,
         };
 
         let lease = session.insert(lease);
-        if lease.is_due() {
+        if lease.is_renewal_due() {
             *lease = self.refresh(lease).await?;
         }
         Ok(lease.life(clock::now().seconds()))
@@ -202,62 +202,60 @@ impl VaultClient {
     /// It leaves time for several attempts before the token expires.
     pub async fn keep_alive_interval(&self) -> Duration {
         match self.session.lock().await.as_ref() {
-            Some(lease) if !lease.left().is_zero() => (lease.ttl / 6).clamp(MIN_INTERVAL, MAX_INTERVAL),
+            Some(lease) if !lease.time_left().is_zero() => (lease.ttl / 6).clamp(MIN_INTERVAL, MAX_INTERVAL),
             _ => MAX_INTERVAL,
         }
     }
 
-    /// The token in the file, if that has changed. It is adopted at once, because it would expire unused
-    /// while the old one works.
-    async fn replacement(&self, held: &TokenLease) -> Option<TokenLease> {
+    /// A changed token is adopted at once, because it would expire unused while the old one works.
+    async fn changed_token_from_file(&self, current: &TokenLease) -> Option<TokenLease> {
         let VaultAuth::Token { file } = &self.access.auth else { return None };
-        if read_credential(file, self.access.is_private).ok()? == *held.token {
+        if read_credential(file, self.access.is_private).ok()? == *current.token {
             return None;
         }
 
-        // The file may be half written, so a token that the server knows only gives way to another such
-        // token.
+        // The file may be half written, so a token whose lookup has succeeded is only replaced by another such token.
         let new = self.login().await.ok()?;
-        (new.properties.is_some() || held.properties.is_none()).then_some(new)
+        (new.properties.is_some() || current.properties.is_none()).then_some(new)
     }
 
     /// Returns the session's token. Renews it or logs in again if necessary.
     async fn token(&self) -> Result<Arc<Zeroizing<String>>, RequestError> {
         let mut session = self.session.lock().await;
         let lease = match session.as_ref() {
-            Some(held) if held.is_running_out() => self.refresh(held).await?,
-            Some(held) => return Ok(Arc::clone(&held.token)),
+            Some(current) if current.is_about_to_expire() => self.refresh(current).await?,
+            Some(current) => return Ok(Arc::clone(&current.token)),
             None => self.login().await?,
         };
         Ok(Arc::clone(&session.insert(lease).token))
     }
 
     /// Renews the token, or else logs in again.
-    async fn refresh(&self, held: &TokenLease) -> Result<TokenLease, RequestError> {
-        if held.may_be_renewable() {
+    async fn refresh(&self, current: &TokenLease) -> Result<TokenLease, RequestError> {
+        if current.may_be_renewable() {
             let url = self.api_url(&["auth", "token", "renew-self"]);
             let response =
-                self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
+                self.request(Method::Post, &url, Some(&current.token), Some(Bytes::from_static(b"{}"))).await?;
 
             // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
             let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });
-            let first_ttl = held.properties.map_or(0, |properties| properties.ttl);
-            if let Ok(TokenLease { since, ttl, .. }) = issued_token(&response)
+            let first_ttl = current.properties.map_or(0, |properties| properties.ttl);
+            if let Ok(TokenLease { since, ttl, .. }) = parse_issued_token(&response)
                 && (!is_role || ttl.as_secs() > first_ttl / 2)
             {
-                return Ok(TokenLease { since, ttl, renewal: LastRenewal::Granted, ..held.clone() });
+                return Ok(TokenLease { since, ttl, renewal: LastRenewal::Granted, ..current.clone() });
             }
 
             // Each login may use up a secret ID, so it waits until it is needed.
-            if is_role && !held.is_running_out() {
-                return Ok(TokenLease { renewal: LastRenewal::Refused, ..held.clone() });
+            if is_role && !current.is_about_to_expire() {
+                return Ok(TokenLease { renewal: LastRenewal::Refused, ..current.clone() });
             }
         }
 
         let new = self.login().await?;
         // A token that is `NotTried` is due at once, because only a renewal shows whether renewal works. The
         // same token must not count as new, or it would be tried on every call.
-        let renewal = if new.token == held.token { LastRenewal::Refused } else { LastRenewal::NotTried };
+        let renewal = if new.token == current.token { LastRenewal::Refused } else { LastRenewal::NotTried };
         Ok(TokenLease { renewal, ..new })
     }
 
@@ -271,7 +269,7 @@ impl VaultClient {
                 let url = self.api_url(&["auth", "token", "lookup-self"]);
                 let properties = match self.request(Method::Get, &url, Some(&token), None).await? {
                     (403, _) if !self.access.needs_lookup => None,
-                    (status, body) => Some(own_token(status, &body)?),
+                    (status, body) => Some(parse_token_lookup(status, &body)?),
                 };
                 Ok(TokenLease::new(token, properties))
             }
@@ -283,14 +281,14 @@ impl VaultClient {
                 if let Some(last) = last.filter(|last| last.at.elapsed() < last.pause) {
                     return Err(last.error.clone());
                 }
-                let pause = last.map_or(FIRST_PAUSE, |last| (last.pause * 6).min(LONGEST_PAUSE));
+                let pause = last.map_or(FIRST_LOGIN_PAUSE, |last| (last.pause * 6).min(MAX_LOGIN_PAUSE));
                 // JSON needs up to six bytes for one. A buffer that grows would leave an unwiped copy.
                 let mut body = Zeroizing::new(Vec::with_capacity(role.len() + secret.len() * 6 + 64));
                 // Writing to a vector cannot fail.
                 let _ = serde_json::to_writer(&mut *body, &AppRole { role_id: role, secret_id: &secret });
                 let url = self.api_url(&["auth", mount.as_str(), "login"]);
                 let response = self.request(Method::Post, &url, None, Some(Bytes::from_owner(body))).await?;
-                let session = issued_token(&response);
+                let session = parse_issued_token(&response);
                 let error = session.as_ref().err().filter(|_| matches!(response.0, 400 | 403)).cloned();
                 *refused = error.map(|error| RefusedLogin { secret, error, at: Instant::now(), pause });
                 session
@@ -299,7 +297,7 @@ impl VaultClient {
     }
 }
 
-fn base(address: &str) -> Option<Url> {
+fn api_base_url(address: &str) -> Option<Url> {
     let mut url = Url::parse(address).ok()?;
     let is_plain = url.username().is_empty() && url.password().is_none() && url.query().is_none();
     url.path_segments_mut().ok()?.pop_if_empty().push("v1");
@@ -316,7 +314,7 @@ pub fn error_text(body: &[u8]) -> String {
     errors.join("; ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect()
 }
 
-fn issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestError> {
+fn parse_issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestError> {
     #[derive(Deserialize)]
     struct LoginReply {
         auth: IssuedToken,
@@ -343,7 +341,7 @@ fn issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestErro
     }
 }
 
-fn own_token(status: u16, body: &[u8]) -> Result<TokenProperties, RequestError> {
+fn parse_token_lookup(status: u16, body: &[u8]) -> Result<TokenProperties, RequestError> {
     #[derive(Deserialize)]
     struct LookupReply {
         data: TokenProperties,
@@ -368,9 +366,9 @@ mod tests {
 
     #[test]
     fn refused_lookup_names_the_missing_permission() {
-        let error = own_token(403, br#"{"errors":["permission denied"]}"#).unwrap_err();
+        let error = parse_token_lookup(403, br#"{"errors":["permission denied"]}"#).unwrap_err();
         assert!(error.0.ends_with("does not allow auth/token/lookup-self"), "{error}");
-        let found = own_token(200, br#"{"data":{"ttl":60,"renewable":true}}"#);
+        let found = parse_token_lookup(200, br#"{"data":{"ttl":60,"renewable":true}}"#);
         assert_eq!(found, Ok(TokenProperties { ttl: 60, renewable: true, ..TokenProperties::default() }));
     }
 }

@@ -15,7 +15,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 /// `None` if the text has no certificates, or a damaged one.
-pub(crate) fn trusting(pem: &str) -> Option<ClientConfig> {
+pub(crate) fn tls_config_trusting(pem: &str) -> Option<ClientConfig> {
     let listed = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().ok()?;
     let mut roots = RootCertStore::empty();
     for certificate in &listed {
@@ -25,13 +25,13 @@ pub(crate) fn trusting(pem: &str) -> Option<ClientConfig> {
     let provider = Arc::new(default_provider());
     let chains =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().ok()?;
-    let verifier = Arc::new(ListedVerifier { listed, chains });
+    let verifier = Arc::new(PinningVerifier { listed, chains });
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
     Some(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 #[derive(Debug)]
-struct ListedVerifier {
+struct PinningVerifier {
     listed: Vec<CertificateDer<'static>>,
     chains: Arc<WebPkiServerVerifier>,
 }
@@ -59,7 +59,7 @@ fn verify_pinned_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -
     }
 }
 
-impl ServerCertVerifier for ListedVerifier {
+impl ServerCertVerifier for PinningVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
