@@ -25,7 +25,6 @@ use ssh_key::{Algorithm, EcdsaCurve, Fingerprint, HashAlg, LineEnding, PublicKey
 use super::Identity;
 use super::filter::FactFilter;
 
-/// The names of the two facts.
 pub const ATTESTATION_FACT: &str = "quartermaster_evidence";
 pub const INVITATION_FACT: &str = "quartermaster_invitation";
 /// The facts files that a provisioning.jwt of `init` names. The first is for the operator's own facts.
@@ -36,7 +35,7 @@ pub const SSH: &str = "ssh";
 pub const NAMESPACE: &str = "evidence@quartermaster";
 /// Maximum size of each fact, in bytes.
 // limit: a host key attestation, and an invitation: {bytes} each
-const MAX_FACT: usize = 8192;
+const MAX_FACT_BYTES: usize = 8192;
 /// Maximum number of signatures that are looked at.
 const MAX_SIGNATURES: usize = 8;
 /// What precedes an Ed25519 key in a `SubjectPublicKeyInfo`.
@@ -125,7 +124,7 @@ impl InvitationDigest {
     }
 }
 
-/// Why a machine has shown no key. Each message completes a sentence about the machine.
+/// Why no host key of a machine could be verified.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 pub enum AttestationError {
     #[default]
@@ -147,7 +146,7 @@ pub enum AttestationError {
 }
 
 impl AttestationError {
-    /// Whether a later `inventory` can have another attestation.
+    /// Whether the reply to a later `inventory` may have a valid attestation.
     pub const fn may_pass(&self) -> bool {
         matches!(self, Self::Missing | Self::OtherKey)
     }
@@ -170,7 +169,7 @@ struct SshAttestation {
     /// The fresh key and the machine's names, separated by spaces.
     statement: String,
     signature: String,
-    /// Those of the machine's further host keys.
+    /// The signatures by the machine's further host keys.
     #[serde(default)]
     other_signatures: Vec<String>,
 }
@@ -192,7 +191,7 @@ impl AdmissionFacts {
             let [attestation, invitation] =
                 [ATTESTATION_FACT, INVITATION_FACT].map(|name| facts.remove(name));
 
-            let is_small = |fact: &&RawValue| fact.get().len() <= MAX_FACT;
+            let is_small = |fact: &&RawValue| fact.get().len() <= MAX_FACT_BYTES;
             let secret = invitation.filter(is_small).and_then(|fact| serde_json::from_str(fact.get()).ok());
             let found = Self {
                 attestation: attestation
@@ -213,13 +212,13 @@ impl AdmissionFacts {
         found
     }
 
-    fn unverified(&self) -> Option<SshAttestation> {
+    fn unverified_attestation(&self) -> Option<SshAttestation> {
         serde_json::from_str(self.attestation.as_ref()?.get()).ok()
     }
 
     /// The first host key that the attestation names, without verifying anything.
     pub fn claim(&self) -> Option<(MachineKey, MachineMark)> {
-        let signature = SshSig::from_pem(self.unverified()?.signature).ok()?;
+        let signature = SshSig::from_pem(self.unverified_attestation()?.signature).ok()?;
 
         // A signature begins with its public key, so the mark is the first line after `-----BEGIN`. With
         // ECDSA, the names of the algorithm and the curve fill that line, so it is the second.
@@ -230,7 +229,7 @@ impl AdmissionFacts {
 
     /// All host keys that the attestation names, without verifying anything.
     pub fn claimed_keys(&self) -> Vec<MachineKey> {
-        let Some(attestation) = self.unverified() else { return Vec::new() };
+        let Some(attestation) = self.unverified_attestation() else { return Vec::new() };
         attestation
             .signatures()
             .filter_map(|text| Some(MachineKey::of(&SshSig::from_pem(text).ok()?)))
@@ -242,8 +241,7 @@ impl AdmissionFacts {
         self.verify_all(name, fresh)?.into_iter().next().ok_or(AttestationError::Missing)
     }
 
-    /// The host keys of the machine that says: I have this name, and I have made this key. There is at least
-    /// one.
+    /// The host keys that have signed both this name and this fresh key. There is at least one.
     pub fn verify_all(&self, name: &Identity, fresh: &FreshKey) -> Result<Vec<MachineKey>, AttestationError> {
         let text = self.attestation.as_ref().ok_or(AttestationError::Missing)?.get();
         let AttestationKind { kind } = serde_json::from_str(text).map_err(|_| AttestationError::Malformed)?;

@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509V
 use super::certificate::{self, CERTIFICATE, armour, blocks};
 
 /// A certificate is valid this many seconds before it was issued, for machines whose clock is behind.
-const BACKDATED: i64 = 300;
+const BACKDATE_SECONDS: i64 = 300;
 /// The position of the issuer in a certificate, after version, serial number and algorithm.
 const ISSUER_FIELD: usize = 3;
 
@@ -62,7 +62,7 @@ pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// Its certificate, followed by those above it. DER.
     chain: Vec<Vec<u8>>,
-    /// The same without roots, in PEM.
+    /// `chain` without its roots, in PEM.
     intermediates: String,
     /// The earliest expiry in the chain, in Unix seconds.
     expires: i64,
@@ -83,22 +83,24 @@ impl Authority {
 
     /// `chain` has its certificate first. Both are PEM.
     pub fn from_pem(chain: &str, key: &str) -> Result<Self, AuthorityError> {
-        let chain = certificate::linked(blocks(chain, CERTIFICATE));
+        let chain = certificate::chain_of_first(blocks(chain, CERTIFICATE));
         let first = chain.first().ok_or(AuthorityError::NoCertificate)?;
-        let (_, own) = X509Certificate::from_der(first).map_err(|_| AuthorityError::NoCertificate)?;
+        let (_, ca_certificate) =
+            X509Certificate::from_der(first).map_err(|_| AuthorityError::NoCertificate)?;
         // Version 1 has no extensions, so such a root can't say that it is a CA.
-        let is_old_root = own.version() == X509Version::V1 && own.subject().as_raw() == own.issuer().as_raw();
-        if !own.is_ca() && !is_old_root {
+        let is_old_root = ca_certificate.version() == X509Version::V1
+            && ca_certificate.subject().as_raw() == ca_certificate.issuer().as_raw();
+        if !ca_certificate.is_ca() && !is_old_root {
             return Err(AuthorityError::NotAuthority);
         }
 
         let key = super::pem::private_key(key).map_err(AuthorityError::KeyFile)?;
         let key = KeyPair::try_from(key.der()).map_err(AuthorityError::Key)?;
-        if own.public_key().subject_public_key.data != key.der_bytes() {
+        if ca_certificate.public_key().subject_public_key.data != key.der_bytes() {
             return Err(AuthorityError::ForeignKey);
         }
 
-        let issuer = unnamed_issuer(&own, key);
+        let issuer = unnamed_issuer(&ca_certificate, key);
         let expires =
             chain.iter().filter_map(|der| Some(certificate::validity(der)?.1)).min().unwrap_or(i64::MAX);
         Ok(Self { issuer, intermediates: certificate::intermediates(&chain), chain, expires })
@@ -143,7 +145,7 @@ impl Authority {
         Ok(self.sign(params, key, terms)? + &self.chain())
     }
 
-    /// Issues a certificate, followed by the intermediate ones. It ends with the authority at the latest.
+    /// Issues a certificate, followed by the intermediate ones. It expires no later than the authority.
     pub fn issue(
         &self,
         name: &str,
@@ -168,14 +170,14 @@ impl Authority {
     fn issue_with_names(
         &self,
         name: &str,
-        others: &[String],
+        further_names: &[String],
         usage: CertificateUse,
         key: &impl PublicKeyData,
         terms: CertificateTerms,
     ) -> Result<String, AuthorityError> {
-        let mut params = params(name, terms, self.expires)?;
+        let mut params = base_params(name, terms, self.expires)?;
         let mut names = vec![name.to_owned()];
-        names.extend(others.iter().filter(|other| *other != name).cloned());
+        names.extend(further_names.iter().filter(|other| *other != name).cloned());
 
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if usage == CertificateUse::Broker {
@@ -222,35 +224,36 @@ impl Authority {
 
         params.use_authority_key_identifier_extension = true;
         let signed = params.signed_by(key, &self.issuer)?;
-        Ok(armour(&self.with_own_name(signed.der())?))
+        Ok(armour(&self.with_issuer_name(signed.der())?))
     }
 
     /// Puts our name into a certificate as its issuer, and signs it again. Verifiers compare the bytes of
     /// names, and `rcgen` can't write one with repeated or multi-valued parts.
-    fn with_own_name(&self, certificate: &[u8]) -> Result<Vec<u8>, AuthorityError> {
-        let own = self
+    fn with_issuer_name(&self, certificate: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+        let ca_certificate = self
             .chain
             .first()
             .and_then(|der| certificate::parse(der))
             .ok_or(AuthorityError::NoCertificate)?;
-        let parts = members(certificate)?;
+        let parts = sequence_elements(certificate)?;
         let [content, algorithm, _signature] = parts.as_slice() else { return Err(AuthorityError::Name) };
 
-        let mut fields = members(content)?;
-        *fields.get_mut(ISSUER_FIELD).ok_or(AuthorityError::Name)? = own.subject().as_raw().to_vec();
-        let content = sequence(&fields);
+        let mut fields = sequence_elements(content)?;
+        *fields.get_mut(ISSUER_FIELD).ok_or(AuthorityError::Name)? =
+            ca_certificate.subject().as_raw().to_vec();
+        let content = encode_sequence(&fields);
 
         let signature = self.issuer.key().sign(&content)?;
         let signature =
             yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, signature.len() * 8));
-        Ok(sequence(&[content, algorithm.clone(), signature]))
+        Ok(encode_sequence(&[content, algorithm.clone(), signature]))
     }
 }
 
-/// It has the key and the key's ID of `own`. [`Authority::with_own_name`] adds the name.
-fn unnamed_issuer(own: &X509Certificate<'_>, key: KeyPair) -> Issuer<'static, KeyPair> {
+/// The issuer has this key, and the key ID of the certificate. [`Authority::with_issuer_name`] adds the name.
+fn unnamed_issuer(ca_certificate: &X509Certificate<'_>, key: KeyPair) -> Issuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
-    for extension in own.extensions() {
+    for extension in ca_certificate.extensions() {
         if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
             params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
         }
@@ -258,17 +261,17 @@ fn unnamed_issuer(own: &X509Certificate<'_>, key: KeyPair) -> Issuer<'static, Ke
     Issuer::new(params, key)
 }
 
-/// The encoded elements of a DER sequence.
+/// Each element stays in DER.
 #[expect(
     clippy::redundant_closure_for_method_calls,
     reason = "the method is not generic over both lifetimes"
 )]
-fn members(der: &[u8]) -> Result<Vec<Vec<u8>>, AuthorityError> {
+fn sequence_elements(der: &[u8]) -> Result<Vec<Vec<u8>>, AuthorityError> {
     yasna::parse_der(der, |reader| reader.collect_sequence_of(|member| member.read_der()))
         .map_err(|_| AuthorityError::Name)
 }
 
-fn sequence(members: &[Vec<u8>]) -> Vec<u8> {
+fn encode_sequence(members: &[Vec<u8>]) -> Vec<u8> {
     yasna::construct_der(|writer| {
         writer.write_sequence(|writer| {
             for member in members {
@@ -278,14 +281,18 @@ fn sequence(members: &[Vec<u8>]) -> Vec<u8> {
     })
 }
 
-fn params(name: &str, terms: CertificateTerms, latest: i64) -> Result<CertificateParams, AuthorityError> {
+fn base_params(
+    name: &str,
+    terms: CertificateTerms,
+    latest_expiry: i64,
+) -> Result<CertificateParams, AuthorityError> {
     let date = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(AuthorityError::Validity);
     let (mut params, now, mut serial) = (CertificateParams::default(), terms.now.seconds(), terms.random);
 
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = date(now.saturating_sub(BACKDATED))?;
-    params.not_after = date(now.saturating_add(terms.seconds).min(latest))?;
+    params.not_before = date(now.saturating_sub(BACKDATE_SECONDS))?;
+    params.not_after = date(now.saturating_add(terms.seconds).min(latest_expiry))?;
 
     // Positive and of full length.
     let [first, ..] = &mut serial;
@@ -299,9 +306,9 @@ fn authority_params(
     name: &str,
     below: BasicConstraints,
     terms: CertificateTerms,
-    latest: i64,
+    latest_expiry: i64,
 ) -> Result<CertificateParams, AuthorityError> {
-    let mut params = params(name, terms, latest)?;
+    let mut params = base_params(name, terms, latest_expiry)?;
     params.is_ca = IsCa::Ca(below);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)

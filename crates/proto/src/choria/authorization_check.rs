@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::rpc::{StatusCode, decode_reply};
 
-const SAFE_FROM: (u32, u32) = (0, 29);
+const FIRST_SAFE_VERSION: (u32, u32) = (0, 29);
 /// Choria's builds from its main branch have this version, however old they are.
-const NIGHTLY: (u32, u32) = (0, 99);
+const NIGHTLY_VERSION: (u32, u32) = (0, 99);
 
-/// It has no room for a token, and only exists for versions that are safe to ask.
+/// The request of the check. It can't carry a token, and can only be created for versions that don't act on it.
 #[derive(Debug, Clone, Copy)]
 pub struct AuthorizationCheck(());
 
@@ -20,7 +20,7 @@ impl AuthorizationCheck {
     pub fn for_version(version: &str) -> Option<Self> {
         let mut numbers = version.split('.').map(str::parse::<u32>);
         let release = (numbers.next()?.ok()?, numbers.next()?.ok()?);
-        (release >= SAFE_FROM && release != NIGHTLY).then_some(Self(()))
+        (release >= FIRST_SAFE_VERSION && release != NIGHTLY_VERSION).then_some(Self(()))
     }
 
     pub const fn data(self) -> &'static str {

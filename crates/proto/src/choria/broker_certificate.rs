@@ -9,7 +9,7 @@ use x509_parser::public_key::PublicKey;
 use x509_parser::x509::{SubjectPublicKeyInfo, X509Version};
 
 use super::certificate::{date, parse};
-use super::token::shown;
+use super::token::bounded_for_message;
 
 const MIN_RSA_BITS: usize = 2048;
 /// Maximum number of names in a message.
@@ -21,7 +21,7 @@ pub enum CertificateDefect {
     #[error(
         "is not valid for {wanted}, but for {}: connect to a name in the certificate, or reissue the certificate \
          for {wanted}",
-        list(names)
+        names_for_message(names)
     )]
     OtherName { wanted: String, names: Vec<String> },
     #[error(
@@ -46,8 +46,8 @@ pub enum CertificateDefect {
     UnknownExtension(String),
 }
 
-fn list(names: &[String]) -> String {
-    let names: Vec<String> = names.iter().take(MAX_NAMES).map(|name| shown(name)).collect();
+fn names_for_message(names: &[String]) -> String {
+    let names: Vec<String> = names.iter().take(MAX_NAMES).map(|name| bounded_for_message(name)).collect();
     if names.is_empty() { "no host".to_owned() } else { names.join(", ") }
 }
 
@@ -61,12 +61,12 @@ impl<'a> PeerCertificate<'a> {
 
     /// Escaped and shortened.
     pub fn subject(&self) -> String {
-        shown(&self.0.subject().to_string())
+        bounded_for_message(&self.0.subject().to_string())
     }
 
     /// Escaped and shortened.
     pub fn issuer(&self) -> String {
-        shown(&self.0.issuer().to_string())
+        bounded_for_message(&self.0.issuer().to_string())
     }
 
     /// The issuer's name in DER.
@@ -85,7 +85,8 @@ impl<'a> PeerCertificate<'a> {
     }
 
     pub fn check_key(&self) -> Result<(), CertificateDefect> {
-        short_rsa_key(self.0.public_key()).map_or(Ok(()), |bits| Err(CertificateDefect::ShortKey(bits)))
+        bits_if_short_rsa_key(self.0.public_key())
+            .map_or(Ok(()), |bits| Err(CertificateDefect::ShortKey(bits)))
     }
 
     /// Compares `host`, a name or an IP address, with the alternative names. With `accepts_common_name`, a
@@ -145,9 +146,11 @@ impl<'a> PeerCertificate<'a> {
         }
 
         if let Some(unknown) =
-            self.0.extensions().iter().find(|one| one.critical && !is_handled(one.parsed_extension()))
+            self.0.extensions().iter().find(|one| one.critical && !is_known_to_go(one.parsed_extension()))
         {
-            return Err(CertificateDefect::UnknownExtension(shown(&unknown.oid.to_id_string())));
+            return Err(CertificateDefect::UnknownExtension(bounded_for_message(
+                &unknown.oid.to_id_string(),
+            )));
         }
 
         match self.0.extended_key_usage() {
@@ -159,10 +162,13 @@ impl<'a> PeerCertificate<'a> {
     }
 
     /// Checks that it may sign a chain with this many other issuers below it.
-    pub fn check_issuer(&self, below: usize) -> Result<(), CertificateDefect> {
+    pub fn check_issuer(&self, intermediates_below: usize) -> Result<(), CertificateDefect> {
         let may_sign =
             self.0.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
-        let allows = |most: u32| usize::try_from(most).is_ok_and(|most| below <= most);
+        let allows = |max_path_length: u32| {
+            usize::try_from(max_path_length)
+                .is_ok_and(|max_path_length| intermediates_below <= max_path_length)
+        };
         let is_authority = match self.0.basic_constraints() {
             Ok(Some(limits)) => limits.value.ca && limits.value.path_len_constraint.is_none_or(allows),
             // Version 1 has no extensions, so such a certificate can't say that it is a CA.
@@ -174,8 +180,7 @@ impl<'a> PeerCertificate<'a> {
     }
 }
 
-/// The extensions that Go knows.
-pub(super) const fn is_handled(extension: &ParsedExtension<'_>) -> bool {
+pub(super) const fn is_known_to_go(extension: &ParsedExtension<'_>) -> bool {
     matches!(
         extension,
         ParsedExtension::KeyUsage(_)
@@ -192,7 +197,7 @@ pub(super) const fn is_handled(extension: &ParsedExtension<'_>) -> bool {
 }
 
 /// The size of an RSA key that the TLS library refuses.
-pub(super) fn short_rsa_key(key: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
+pub(super) fn bits_if_short_rsa_key(key: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
     let Ok(PublicKey::RSA(key)) = key.parsed() else { return None };
     Some(key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8).filter(|bits| *bits < MIN_RSA_BITS)
 }

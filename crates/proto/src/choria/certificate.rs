@@ -64,14 +64,15 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
 }
 
-/// The first certificate and those that it leads to, in this order. A bundle may have others.
-pub(crate) fn linked(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+/// The first certificate, followed by its issuers in order. A bundle may have others.
+pub(crate) fn chain_of_first(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let (mut chain, mut next) = (Vec::new(), (!rest.is_empty()).then_some(0));
     while let Some(index) = next {
         let der = rest.remove(index);
         // A certificate that names itself as its issuer is a root, and ends the chain.
-        let one = parse(&der).filter(|one| one.subject().as_raw() != one.issuer().as_raw());
-        next = one.and_then(|one| issuer_position(&one, &rest));
+        let certificate =
+            parse(&der).filter(|certificate| certificate.subject().as_raw() != certificate.issuer().as_raw());
+        next = certificate.and_then(|certificate| issuer_position(&certificate, &rest));
         chain.push(der);
     }
 
@@ -80,9 +81,9 @@ pub(crate) fn linked(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
 
 /// A bundle may still have the certificate from before a CA was renewed, so the one that lasts longest
 /// counts.
-fn issuer_position(one: &X509Certificate<'_>, bundle: &[Vec<u8>]) -> Option<usize> {
+fn issuer_position(certificate: &X509Certificate<'_>, bundle: &[Vec<u8>]) -> Option<usize> {
     let parsed = bundle.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
-    let issuers: Vec<_> = parsed.filter(|(_, issuer)| has_signed(issuer, one)).collect();
+    let issuers: Vec<_> = parsed.filter(|(_, issuer)| has_signed(issuer, certificate)).collect();
     let (_, first) = issuers.first()?;
 
     // A cross-signed certificate of the same CA has another issuer, and is no renewal. `rev` lets the earlier
@@ -93,7 +94,9 @@ fn issuer_position(one: &X509Certificate<'_>, bundle: &[Vec<u8>]) -> Option<usiz
 
 /// The certificates that aren't roots, in PEM.
 pub fn intermediates(chain: &[Vec<u8>]) -> String {
-    let is_root = |der: &[u8]| parse(der).is_some_and(|one| one.subject().as_raw() == one.issuer().as_raw());
+    let is_root = |der: &[u8]| {
+        parse(der).is_some_and(|certificate| certificate.subject().as_raw() == certificate.issuer().as_raw())
+    };
     chain.iter().filter(|der| !is_root(der)).map(|der| armour(der)).collect()
 }
 
@@ -113,19 +116,21 @@ pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =
         [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());
 
-    let has_signed = |issuer: &X509Certificate<'_>, one: &X509Certificate<'_>| {
-        issuer.validity().not_after.timestamp() >= now && has_signed(issuer, one)
+    let has_signed = |issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>| {
+        issuer.validity().not_after.timestamp() >= now && has_signed(issuer, certificate)
     };
-    let issuer_of = |one: &&X509Certificate<'_>| chain.iter().skip(1).find(|issuer| has_signed(issuer, one));
-    let is_trusted = |one: &X509Certificate<'_>| {
-        roots.iter().any(|root| root.as_raw() == one.as_raw() || has_signed(root, one))
+    let issuer_of = |certificate: &&X509Certificate<'_>| {
+        chain.iter().skip(1).find(|issuer| has_signed(issuer, certificate))
+    };
+    let is_trusted = |certificate: &X509Certificate<'_>| {
+        roots.iter().any(|root| root.as_raw() == certificate.as_raw() || has_signed(root, certificate))
     };
 
     let mut next = chain.first();
     for _ in 0..MAX_CHAIN {
         match next {
-            Some(one) if is_trusted(one) => return true,
-            Some(one) => next = issuer_of(&one),
+            Some(certificate) if is_trusted(certificate) => return true,
+            Some(certificate) => next = issuer_of(&certificate),
             None => break,
         }
     }

@@ -137,13 +137,13 @@ pub fn verify_chain(
     organisation: &[u8; 32],
     now: WallClock,
 ) -> Result<[u8; 32], ChainError> {
-    let need = |claim: &'static str, value: Option<&str>| {
+    let require_claim = |claim: &'static str, value: Option<&str>| {
         value.filter(|text| !text.is_empty()).map(ToOwned::to_owned).ok_or(ChainError::Missing { claim })
     };
-    let iss = need("iss", token.iss.as_deref())?;
-    let tcs = need("tcs", token.tcs.as_deref())?;
-    let jti = need("jti", token.jti.as_deref())?;
-    need("public_key", token.public_key.as_deref())?;
+    let iss = require_claim("iss", token.iss.as_deref())?;
+    let tcs = require_claim("tcs", token.tcs.as_deref())?;
+    let jti = require_claim("jti", token.jti.as_deref())?;
+    require_claim("public_key", token.public_key.as_deref())?;
     let iat = token.iat.ok_or(ChainError::Missing { claim: "iat" })?;
     let exp = token.exp.ok_or(ChainError::Missing { claim: "exp" })?;
     let issexp = token.issexp.ok_or(ChainError::Missing { claim: "issexp" })?;
@@ -154,17 +154,18 @@ pub fn verify_chain(
     }
 
     let issuer = iss.strip_prefix(CHAIN_PREFIX).ok_or(ChainError::NotChained)?;
-    let (issuer_jti, issuer_public) = two_parts("iss", issuer)?;
-    let (by_organisation, by_issuer) = two_parts("tcs", &tcs)?;
+    let (issuer_jti, issuer_public) = split_at_dot("iss", issuer)?;
+    let (by_organisation, by_issuer) = split_at_dot("tcs", &tcs)?;
     let issuer_key: [u8; 32] =
         bytes_from_hex("iss", issuer_public).map_err(|_| ChainError::Form { claim: "iss" })?;
 
-    let vouched = format!("{issuer_jti}.{issuer_public}");
-    if !ed25519_verifies(organisation, vouched.as_bytes(), &signature(by_organisation)?) {
+    let signed_by_organisation = format!("{issuer_jti}.{issuer_public}");
+    if !ed25519_verifies(organisation, signed_by_organisation.as_bytes(), &parse_signature(by_organisation)?)
+    {
         return Err(ChainError::IssuerSignature);
     }
     let signed = format!("{jti}.{by_organisation}");
-    if !ed25519_verifies(&issuer_key, signed.as_bytes(), &signature(by_issuer)?) {
+    if !ed25519_verifies(&issuer_key, signed.as_bytes(), &parse_signature(by_issuer)?) {
         return Err(ChainError::TokenSignature);
     }
 
@@ -194,7 +195,7 @@ pub(crate) fn signing_key_of(
     }
 }
 
-fn two_parts<'a>(claim: &'static str, text: &'a str) -> Result<(&'a str, &'a str), ChainError> {
+fn split_at_dot<'a>(claim: &'static str, text: &'a str) -> Result<(&'a str, &'a str), ChainError> {
     match text.split_once('.') {
         Some((first, second)) if !first.is_empty() && !second.is_empty() && !second.contains('.') => {
             Ok((first, second))
@@ -203,7 +204,7 @@ fn two_parts<'a>(claim: &'static str, text: &'a str) -> Result<(&'a str, &'a str
     }
 }
 
-fn signature(text: &str) -> Result<[u8; 64], ChainError> {
+fn parse_signature(text: &str) -> Result<[u8; 64], ChainError> {
     bytes_from_hex("tcs", text).map_err(|_| ChainError::Form { claim: "tcs" })
 }
 
@@ -372,7 +373,7 @@ pub fn issue_server_token(
 
     let iat = now.seconds();
     let jti = Ksuid::new(iat, random).to_string();
-    let (mut exp, warning) = expiry(order.exp, default_validity, iat);
+    let (mut exp, warning) = choose_expiry(order.exp, default_validity, iat);
     let (iss, tcs, issexp) = match &issuer.chain {
         None => (ISSUER_TEXT.to_owned(), None, None),
         Some(chain) => {
@@ -422,7 +423,7 @@ pub fn sign_claims<T: serde::Serialize>(claims: &T, key: &SigningKey) -> Result<
     Ok(jwt)
 }
 
-fn expiry(wanted: Option<i64>, default_validity: i64, iat: i64) -> (i64, Option<IssueWarning>) {
+fn choose_expiry(wanted: Option<i64>, default_validity: i64, iat: i64) -> (i64, Option<IssueWarning>) {
     let default = iat.saturating_add(default_validity);
     let Some(exp) = wanted else { return (default, None) };
 

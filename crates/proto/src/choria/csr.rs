@@ -14,10 +14,10 @@ use x509_parser::error::X509Error;
 use x509_parser::oid_registry::OID_PKCS1_RSAENCRYPTION;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::broker_certificate::short_rsa_key;
+use super::broker_certificate::bits_if_short_rsa_key;
 use super::identity::Identity;
 use super::pem;
-use super::token::shown;
+use super::token::bounded_for_message;
 
 /// Maximum length of a request, in bytes.
 // limit: a message from a server: {bytes} for a certificate request
@@ -135,7 +135,7 @@ pub fn deny_pattern(pattern: &str) -> Result<Regex, DenyPatternError> {
         .case_insensitive(true)
         .size_limit(MAX_PATTERN_MEMORY)
         .build()
-        .map_err(|source| DenyPatternError { pattern: shown(pattern), source })
+        .map_err(|source| DenyPatternError { pattern: bounded_for_message(pattern), source })
 }
 
 /// Checks a server's certificate request and encodes it again.
@@ -148,7 +148,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     let (_, request) = X509CertificationRequest::from_der(block.der()).map_err(|_| CsrError::Der)?;
     let info = &request.certification_request_info;
 
-    if let Some(bits) = short_rsa_key(&info.subject_pki) {
+    if let Some(bits) = bits_if_short_rsa_key(&info.subject_pki) {
         return Err(CsrError::ShortKey { bits });
     }
     request.verify_signature().map_err(|error| match error {
@@ -157,17 +157,17 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     })?;
 
     // The names are read with the strict parser below, which refuses whatever it doesn't understand.
-    let [request_parts] = exactly(block.der())?;
-    let [info_parts, _algorithm, _signature] = exactly(request_parts.within(SEQUENCE)?)?;
-    let [_version, subject, _key, attributes] = exactly(info_parts.within(SEQUENCE)?)?;
+    let [request_parts] = exact_elements(block.der())?;
+    let [info_parts, _algorithm, _signature] = exact_elements(request_parts.content_if_tagged(SEQUENCE)?)?;
+    let [_version, subject, _key, attributes] = exact_elements(info_parts.content_if_tagged(SEQUENCE)?)?;
     let cn = common_name(&subject)
-        .ok_or_else(|| CsrError::Subject { subject: shown(&info.subject.to_string()) })?;
+        .ok_or_else(|| CsrError::Subject { subject: bounded_for_message(&info.subject.to_string()) })?;
     if cn != identity.as_str() {
-        return Err(CsrError::CommonName { cn: shown(&cn), identity: identity.clone() });
+        return Err(CsrError::CommonName { cn: bounded_for_message(&cn), identity: identity.clone() });
     }
 
     let mut names = vec![cn];
-    names.extend(alternative_names(attributes.within(ATTRIBUTES)?)?);
+    names.extend(alternative_names(attributes.content_if_tagged(ATTRIBUTES)?)?);
     for name in &names {
         policy.check_name(name, identity)?;
     }
@@ -183,15 +183,18 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
 impl CsrPolicy {
     fn check_name(&self, name: &str, identity: &Identity) -> Result<(), CsrError> {
         if let Some(pattern) = self.deny.iter().find(|pattern| pattern.is_match(name)) {
-            return Err(CsrError::Denied { name: shown(name), pattern: shown(pattern.as_str()) });
+            return Err(CsrError::Denied {
+                name: bounded_for_message(name),
+                pattern: bounded_for_message(pattern.as_str()),
+            });
         }
 
-        let may_have = |allowed: &str| allowed.eq_ignore_ascii_case(name);
-        let extra = |allowed: &String| may_have(&allowed.replace(IDENTITY, identity.as_str()));
-        if may_have(identity.as_str()) || self.names.iter().any(extra) {
+        let is_same_name = |allowed: &str| allowed.eq_ignore_ascii_case(name);
+        let is_listed_name = |allowed: &String| is_same_name(&allowed.replace(IDENTITY, identity.as_str()));
+        if is_same_name(identity.as_str()) || self.names.iter().any(is_listed_name) {
             Ok(())
         } else {
-            Err(CsrError::Name { name: shown(name) })
+            Err(CsrError::Name { name: bounded_for_message(name) })
         }
     }
 }
@@ -214,9 +217,9 @@ fn only_block(text: &str) -> Result<pem::Block, CsrError> {
 /// Returns the common name if the subject has no other attributes. Other attributes can grant rights, for
 /// example `O=system:masters` in Kubernetes.
 fn common_name(subject: &Element<'_>) -> Option<String> {
-    let [set] = exactly(subject.within(SEQUENCE).ok()?).ok()?;
-    let [attribute] = exactly(set.within(SET).ok()?).ok()?;
-    let [kind, value] = exactly(attribute.within(SEQUENCE).ok()?).ok()?;
+    let [set] = exact_elements(subject.content_if_tagged(SEQUENCE).ok()?).ok()?;
+    let [attribute] = exact_elements(set.content_if_tagged(SET).ok()?).ok()?;
+    let [kind, value] = exact_elements(attribute.content_if_tagged(SEQUENCE).ok()?).ok()?;
     let is_text = matches!(value.tag, UTF8_STRING | PRINTABLE_STRING | IA5_STRING);
     (is_text && kind.content == COMMON_NAME)
         .then(|| std::str::from_utf8(value.content).ok().map(str::to_owned))?
@@ -227,12 +230,12 @@ fn common_name(subject: &Element<'_>) -> Option<String> {
 fn alternative_names(attributes: &[u8]) -> Result<Vec<String>, CsrError> {
     let mut names = Vec::new();
     for attribute in elements(attributes)? {
-        let [number, values] = exactly(attribute.within(SEQUENCE)?)?;
+        let [number, values] = exact_elements(attribute.content_if_tagged(SEQUENCE)?)?;
         if number.content != EXTENSION_REQUEST {
             return Err(not_allowed("attribute", &number));
         }
-        for list in elements(values.within(SET)?)? {
-            for extension in elements(list.within(SEQUENCE)?)? {
+        for list in elements(values.content_if_tagged(SET)?)? {
+            for extension in elements(list.content_if_tagged(SEQUENCE)?)? {
                 names.extend(names_of(&extension)?);
             }
         }
@@ -242,7 +245,7 @@ fn alternative_names(attributes: &[u8]) -> Result<Vec<String>, CsrError> {
 }
 
 fn names_of(extension: &Element<'_>) -> Result<Vec<String>, CsrError> {
-    let parts = elements(extension.within(SEQUENCE)?)?;
+    let parts = elements(extension.content_if_tagged(SEQUENCE)?)?;
     let value = match parts.as_slice() {
         [number, ..] if number.content != ALTERNATIVE_NAMES => return Err(not_allowed("extension", number)),
         [_, value] => value,
@@ -250,10 +253,10 @@ fn names_of(extension: &Element<'_>) -> Result<Vec<String>, CsrError> {
         _ => return Err(CsrError::Der),
     };
 
-    let list = value.within(OCTET_STRING)?;
+    let list = value.content_if_tagged(OCTET_STRING)?;
     check_encoding(list, 0)?;
-    let [list] = exactly(list)?;
-    elements(list.within(SEQUENCE)?)?.iter().map(name_text).collect()
+    let [list] = exact_elements(list)?;
+    elements(list.content_if_tagged(SEQUENCE)?)?.iter().map(name_text).collect()
 }
 
 fn name_text(name: &Element<'_>) -> Result<String, CsrError> {
@@ -274,8 +277,7 @@ struct Element<'a> {
 }
 
 impl<'a> Element<'a> {
-    /// The content, if the element has this tag.
-    fn within(&self, tag: u8) -> Result<&'a [u8], CsrError> {
+    fn content_if_tagged(&self, tag: u8) -> Result<&'a [u8], CsrError> {
         if self.tag == tag { Ok(self.content) } else { Err(CsrError::Der) }
     }
 }
@@ -316,8 +318,7 @@ fn elements(der: &[u8]) -> Result<Vec<Element<'_>>, CsrError> {
     Ok(found)
 }
 
-/// Like [`elements`], for exactly `N` elements.
-fn exactly<const N: usize>(der: &[u8]) -> Result<[Element<'_>; N], CsrError> {
+fn exact_elements<const N: usize>(der: &[u8]) -> Result<[Element<'_>; N], CsrError> {
     elements(der)?.try_into().map_err(|_| CsrError::Der)
 }
 

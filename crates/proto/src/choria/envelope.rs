@@ -327,7 +327,7 @@ impl Layer {
         if is_met { Ok(()) } else { Err(WireError::Schema { layer: self, field, rule }) }
     }
 
-    fn not_empty(self, field: &'static str, text: &str) -> Result<(), WireError> {
+    fn require_not_empty(self, field: &'static str, text: &str) -> Result<(), WireError> {
         self.require(!text.is_empty(), field, "must not be empty")
     }
 

@@ -8,8 +8,8 @@ use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 
-const PREFIX: &str = "io.choria.lifecycle";
-const PROTOCOL: &str = "io.choria.lifecycle.v1.";
+const EVENT_SOURCE: &str = "io.choria.lifecycle";
+const PROTOCOL_PREFIX: &str = "io.choria.lifecycle.v1.";
 
 named_enum! {
     pub enum EventKind {
@@ -107,13 +107,13 @@ struct EncodingMarkers<'a> {
 }
 
 #[derive(Deserialize)]
-struct Enclosing<'a> {
+struct ReceivedCloudEvent<'a> {
     #[serde(borrow)]
     data: Object<EventDocument<'a>>,
 }
 
 pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
-    let protocol = format!("{PROTOCOL}{}", event.kind);
+    let protocol = format!("{PROTOCOL_PREFIX}{}", event.kind);
     let document = EventDocument {
         protocol: protocol.as_str().into(),
         id: event.id.as_str().into(),
@@ -129,7 +129,7 @@ pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
         EventFormat::CloudEvent => json::to_secret_bytes(&CloudEvent {
             specversion: "1.0",
             id: &event.id,
-            source: PREFIX,
+            source: EVENT_SOURCE,
             kind: &protocol,
             subject: &event.identity,
             datacontenttype: "application/json",
@@ -147,17 +147,17 @@ pub fn encode(event: &Event, format: EventFormat) -> Vec<u8> {
 /// [`EventError`]. Limits are checked before anything is allocated.
 pub fn decode(bytes: &[u8]) -> Result<Event, EventError> {
     let markers: EncodingMarkers<'_> = json::object(bytes, &Limits::EVENT).map_err(EventError::Json)?;
-    let document = if markers.protocol.starts_with(PREFIX) {
+    let document = if markers.protocol.starts_with(EVENT_SOURCE) {
         json::object::<EventDocument<'_>>(bytes, &Limits::EVENT).map_err(EventError::Json)?
-    } else if markers.specversion == "1.0" && markers.source == PREFIX {
-        json::object::<Enclosing<'_>>(bytes, &Limits::EVENT).map_err(EventError::Json)?.data.0
+    } else if markers.specversion == "1.0" && markers.source == EVENT_SOURCE {
+        json::object::<ReceivedCloudEvent<'_>>(bytes, &Limits::EVENT).map_err(EventError::Json)?.data.0
     } else {
         return Err(EventError::Unsupported);
     };
 
     let kind = document
         .protocol
-        .strip_prefix(PROTOCOL)
+        .strip_prefix(PROTOCOL_PREFIX)
         .and_then(EventKind::from_name)
         .ok_or_else(|| EventError::Kind { found: escape_bounded(&document.protocol, 80) })?;
 

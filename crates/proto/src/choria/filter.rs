@@ -31,7 +31,7 @@ pub struct FactFilter {
 impl FactFilter {
     /// Whether this is a search with `=~` that finds something in the text of this fact.
     pub fn finds(&self, fact: &str, text: &str) -> bool {
-        self.fact == fact && self.operator == "=~" && fits(&self.value, text)
+        self.fact == fact && self.operator == "=~" && matches_name_or_regex(&self.value, text)
     }
 }
 
@@ -52,13 +52,14 @@ impl Filter {
         self.fact.is_empty()
             && self.cf_class.is_empty()
             && self.compound.is_empty()
-            && self.agent.iter().all(|wanted| agents.iter().any(|agent| fits(wanted, agent)))
-            && (self.identity.is_empty() || self.identity.iter().any(|wanted| fits(wanted, identity)))
+            && self.agent.iter().all(|wanted| agents.iter().any(|agent| matches_name_or_regex(wanted, agent)))
+            && (self.identity.is_empty()
+                || self.identity.iter().any(|wanted| matches_name_or_regex(wanted, identity)))
     }
 }
 
 /// Compares a name, or searches for `/regex/` in the text. Invalid expressions match nothing.
-fn fits(wanted: &str, text: &str) -> bool {
+fn matches_name_or_regex(wanted: &str, text: &str) -> bool {
     match wanted.strip_prefix('/').and_then(|rest| rest.strip_suffix('/')) {
         Some(pattern) => RegexBuilder::new(pattern)
             .size_limit(256 * 1024)

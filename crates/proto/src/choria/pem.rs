@@ -13,16 +13,16 @@ use cbc::cipher::{BlockModeDecrypt as _, BlockModeEncrypt as _, KeyIvInit as _};
 use md5::{Digest as _, Md5};
 use zeroize::Zeroizing;
 
-use super::token::shown;
+use super::token::bounded_for_message;
 
 /// Maximum length of a PEM text, in bytes.
 pub(crate) const MAX_PEM_TEXT: usize = 256 * 1024;
 
-/// The label of every encrypted key, whatever its algorithm.
-const LABEL: &str = "RSA PRIVATE KEY";
+/// It is the same for every algorithm.
+const ENCRYPTED_KEY_LABEL: &str = "RSA PRIVATE KEY";
 
 /// Characters per line of base64.
-const COLUMNS: usize = 64;
+const LINE_LENGTH: usize = 64;
 
 /// Why a PEM text couldn't be read, encrypted or decrypted. Messages don't contain its content.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -120,7 +120,7 @@ pub(crate) fn all_blocks(text: &str) -> impl Iterator<Item = (usize, Result<Bloc
 
         let end = lines.next_if(|(_, line)| line.strip_prefix("-----END ") == Some(label));
         let label = end.and(label.strip_suffix("-----")).ok_or(PemError::NoBlock);
-        Some((number, label.and_then(|label| decode_block(shown(label), &content))))
+        Some((number, label.and_then(|label| decode_block(bounded_for_message(label), &content))))
     })
 }
 
@@ -169,7 +169,7 @@ pub fn private_key(text: &str) -> Result<Block, PemError> {
 /// Writes a PEM block with 64 characters per line and a final newline. The order of `headers` is kept.
 pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizing<String> {
     let body = Zeroizing::new(STANDARD.encode(der));
-    let mut text = Zeroizing::new(String::with_capacity(body.len() + body.len() / COLUMNS + 256));
+    let mut text = Zeroizing::new(String::with_capacity(body.len() + body.len() / LINE_LENGTH + 256));
 
     text.extend(["-----BEGIN ", label, "-----\n"]);
     for (key, value) in headers {
@@ -180,7 +180,7 @@ pub fn write_block(label: &str, headers: &[(&str, &str)], der: &[u8]) -> Zeroizi
     }
 
     let mut rest = body.as_str();
-    while let Some((line, tail)) = rest.split_at_checked(COLUMNS) {
+    while let Some((line, tail)) = rest.split_at_checked(LINE_LENGTH) {
         text.extend([line, "\n"]);
         rest = tail;
     }
@@ -206,12 +206,16 @@ pub fn derive_key(secret: &[u8; 32], iv: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     key
 }
 
-/// Encrypts the first block of `pem_text` for a Choria server, which gets it as `key` in the request
-/// `configure`. `shared` is the secret from the X25519 exchange with that server.
+/// Encrypts the first block of `pem_text` for a Choria server, which gets it as `key` in the request `configure`.
+/// `shared_secret` comes from the X25519 exchange with that server.
 ///
 /// # Errors
 /// [`PemError`] if there is no block, it is not a private key, or it is already encrypted.
-pub fn encrypt_private_key(pem_text: &str, shared: &[u8; 32], iv: [u8; 16]) -> Result<String, PemError> {
+pub fn encrypt_private_key(
+    pem_text: &str,
+    shared_secret: &[u8; 32],
+    iv: [u8; 16],
+) -> Result<String, PemError> {
     let block = first_block(pem_text)?;
     if block.is_encrypted() {
         return Err(PemError::AlreadyEncrypted);
@@ -220,25 +224,25 @@ pub fn encrypt_private_key(pem_text: &str, shared: &[u8; 32], iv: [u8; 16]) -> R
         return Err(PemError::NotAKey { label: block.label().to_owned() });
     }
 
-    Ok(encrypt_der(block.der(), shared, iv))
+    Ok(encrypt_der(block.der(), shared_secret, iv))
 }
 
 /// Like [`encrypt_private_key`], for the decoded content of a block.
-pub fn encrypt_der(der: &[u8], shared: &[u8; 32], iv: [u8; 16]) -> String {
-    let key = derive_key(shared, &iv);
+pub fn encrypt_der(der: &[u8], shared_secret: &[u8; 32], iv: [u8; 16]) -> String {
+    let key = derive_key(shared_secret, &iv);
     let sealed = cbc::Encryptor::<Aes256>::new((&*key).into(), (&iv).into()).encrypt_padded_vec::<Pkcs7>(der);
     let dek = format!("AES-256-CBC,{}", hex::encode(iv));
-    write_block(LABEL, &[("Proc-Type", "4,ENCRYPTED"), ("DEK-Info", &dek)], &sealed).to_string()
+    write_block(ENCRYPTED_KEY_LABEL, &[("Proc-Type", "4,ENCRYPTED"), ("DEK-Info", &dek)], &sealed).to_string()
 }
 
 /// Reverses [`encrypt_private_key`]. Returns the `RSA PRIVATE KEY` block that a server writes to its disk.
-pub fn decrypt_private_key(pem_text: &str, shared: &[u8; 32]) -> Result<Zeroizing<String>, PemError> {
-    let der = decrypt_der(pem_text, shared)?;
-    Ok(write_block(LABEL, &[], &der))
+pub fn decrypt_private_key(pem_text: &str, shared_secret: &[u8; 32]) -> Result<Zeroizing<String>, PemError> {
+    let der = decrypt_der(pem_text, shared_secret)?;
+    Ok(write_block(ENCRYPTED_KEY_LABEL, &[], &der))
 }
 
 /// Like [`decrypt_private_key`], but returns the decoded content.
-pub fn decrypt_der(pem_text: &str, shared: &[u8; 32]) -> Result<Zeroizing<Vec<u8>>, PemError> {
+pub fn decrypt_der(pem_text: &str, shared_secret: &[u8; 32]) -> Result<Zeroizing<Vec<u8>>, PemError> {
     let block = first_block(pem_text)?;
     if block.header("Proc-Type") != Some("4,ENCRYPTED") {
         return Err(PemError::NotEncrypted);
@@ -249,7 +253,7 @@ pub fn decrypt_der(pem_text: &str, shared: &[u8; 32]) -> Result<Zeroizing<Vec<u8
     hex::decode_to_slice(iv_hex.ok_or(PemError::UnknownCipher)?, &mut iv)
         .map_err(|_| PemError::UnknownCipher)?;
 
-    let key = derive_key(shared, &iv);
+    let key = derive_key(shared_secret, &iv);
     cbc::Decryptor::<Aes256>::new((&*key).into(), (&iv).into())
         .decrypt_padded_vec::<Pkcs7>(block.der())
         .map(Zeroizing::new)

@@ -113,12 +113,12 @@ pub(crate) fn provider_value(bytes: &[u8]) {
         Ok(value) => value,
         Err(error) => {
             assert_printable(&error);
-            let ours_alone = matches!(
+            let exceeds_our_limits = matches!(
                 error,
                 SyntaxError::Limit(_) | SyntaxError::Number { source: NumberError::Exponent, .. }
             );
             assert!(
-                ours_alone || serde_json::from_str::<IgnoredAny>(text).is_err(),
+                exceeds_our_limits || serde_json::from_str::<IgnoredAny>(text).is_err(),
                 "refused by us alone: {text:?}"
             );
             return;
@@ -151,8 +151,8 @@ pub(crate) fn provider_lines(bytes: &[u8]) {
         let cut = |size: usize| {
             let mut lines = Lines::new(limit, overlong);
             let mut found = Vec::new();
-            for piece in bytes.chunks(size) {
-                lines.push(piece);
+            for chunk in bytes.chunks(size) {
+                lines.push(chunk);
                 found.extend(std::iter::from_fn(|| lines.next_line()));
                 assert!(lines.held() <= limit + 1);
             }

@@ -201,10 +201,11 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
     std::mem::take(&mut *json::to_secret_bytes(&DryRunInput { input, dry_run: true }))
 }
 
-/// Why a provider with this schema can't be told that a run is dry: it only gets the attributes that it declares.
+/// Why a provider with this schema can't be used for dry runs. A provider only gets the attributes that it declares.
 pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
-    let has_sign = schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
-    (!has_sign).then_some(
+    let declares_dry_run =
+        schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
+    (!declares_dry_run).then_some(
         "the helper cannot be used for dry runs, because its schema does not declare the attribute \
             `dry_run`",
     )
@@ -239,9 +240,10 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
         )];
     };
 
-    let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));
+    let mut problems =
+        unavailable_required_attributes(action, &HelperInput::example(features).members(&Limits::PROVIDER));
 
-    let mut examples = examples();
+    let mut examples = example_attributes();
     examples.insert(DRY_RUN.to_owned(), true.into());
     for name in ATTRS.into_iter().chain([DRY_RUN]) {
         let Some((attr, example)) = action.attrs.get(name).zip(examples.get(name)) else { continue };
@@ -257,7 +259,7 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
     problems
 }
 
-fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
+fn unavailable_required_attributes(action: &ActionSchema, always_sent: &Members) -> Vec<String> {
     let required = action.attrs.iter().filter(|(_, attr)| attr.required && attr.default.is_none());
     let each = required.filter_map(|(name, _)| {
         if name == DRY_RUN {
@@ -269,15 +271,14 @@ fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
                 "its schema requires the attribute `{name}`, which is not sent to helpers; available: {known}"
             ));
         }
-        (!always.contains_key(name)).then(|| {
+        (!always_sent.contains_key(name)).then(|| {
             format!("its schema requires the attribute `{name}`, which is not available with the enabled `features`")
         })
     });
     each.collect()
 }
 
-/// An example of each attribute.
-fn examples() -> Members {
+fn example_attributes() -> Members {
     let all = Features { pki: true, jwt: true, ed25519: true, upgrades: true, steps: true, admission: true };
     HelperInput::example(all).members(&Limits::PROVIDER)
 }
@@ -290,6 +291,6 @@ mod tests {
     fn every_member_is_an_attribute() {
         let mut names = ATTRS;
         names.sort_unstable();
-        assert_eq!(examples().keys().collect::<Vec<_>>(), names);
+        assert_eq!(example_attributes().keys().collect::<Vec<_>>(), names);
     }
 }

@@ -1,7 +1,7 @@
 //! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs`
 //! compares this with real servers.
 //!
-//! A helper's reply is judged before it is sent. We know the network only from our own choria.cfg, so a problem that
+//! A helper's reply is checked before it is sent. We know the network only from our own choria.cfg, so a problem that
 //! depends on something unknown is a warning and not an error.
 //!
 //! Servers log in with a certificate, or with a seed and a token that goes back to the organisation's issuer.
@@ -34,7 +34,7 @@ const CLIENT_ANONYMOUS: &str = "plugin.security.client_anon_tls";
 const ISSUERS: &str = "plugin.security.issuer.names";
 const TRUSTED_SIGNERS: &str = "plugin.security.choria.trusted_signers";
 /// The provider `choria` refuses to start with these.
-const OTHER_TOKENS: [&str; 4] = [
+const CONFLICTING_TOKEN_SETTINGS: [&str; 4] = [
     "plugin.choria.security.server.token_file",
     "plugin.choria.security.server.seed_file",
     "plugin.choria.security.request_signer.token_file",
@@ -120,22 +120,23 @@ pub fn judge_reply_given(
     reply: &HelperReply,
     server: &ReplyTarget<'_>,
     network: &ServerNetwork,
-    certain: ServerCertainties,
+    certainties: ServerCertainties,
     now: i64,
 ) -> ReplyProblems {
-    let mut judge = Judge { reply, server, network, certain, found: ReplyProblems::default() };
+    let mut checker =
+        ReplyChecker { reply, server, network, certainties, problems: ReplyProblems::default() };
 
-    judge.leaves_provisioning();
-    judge.finds_brokers();
-    judge.keeps_its_name();
-    judge.saves_its_policies();
-    judge.has_valid_subjects();
-    judge.logs_in();
+    checker.check_leaves_provisioning_mode();
+    checker.check_broker_settings();
+    checker.check_identity();
+    checker.check_policy_file_names();
+    checker.check_subject_names();
+    checker.check_authentication();
     if !reply.certificate.is_empty() {
-        judge.certificate(now);
+        checker.check_certificate(now);
     }
 
-    judge.found
+    checker.problems
 }
 
 /// Why a server with this reply could certainly not be reached, or not be reprovisioned by all of `callers`. What
@@ -155,11 +156,11 @@ pub fn reprovision_obstacle(
     Some(format!("the server cannot be renewed, because {refusal}"))
 }
 
-/// The collectives in a reply, and those of them that its token allows.
-fn listed_and_joined(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
+/// The second list has those of the first that the server's token allows.
+fn listed_and_allowed_collectives(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
     let has_token = setting(reply, PROVIDER) == Some("choria");
     let default = if has_token { "choria" } else { "mcollective" };
-    let listed: Vec<_> = list(setting(reply, "collectives").unwrap_or(default)).collect();
+    let listed: Vec<_> = comma_separated(setting(reply, "collectives").unwrap_or(default)).collect();
 
     let mut joined = listed.clone();
     if has_token {
@@ -172,7 +173,7 @@ fn listed_and_joined(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
 
 /// Why a server with this configuration would be in none of the collectives in which we look for it.
 pub fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
-    let (_, joined) = listed_and_joined(reply);
+    let (_, joined) = listed_and_allowed_collectives(reply);
     let searched = &network.collectives;
     let is_found = searched.is_empty() || searched.iter().any(|name| joined.contains(&name.as_str()));
 
@@ -199,35 +200,40 @@ pub fn problems_in_every_network(reply: &HelperReply) -> Vec<String> {
     // Any known kind of trust makes the problems errors.
     let network =
         ServerNetwork { trust: NetworkTrust::Issuer { public_key: None }, ..ServerNetwork::default() };
-    let certain = ServerCertainties {
+    let certainties = ServerCertainties {
         joins_network: false,
         provisions_by_default: false,
         has_no_other_settings: false,
     };
 
-    let mut judge =
-        Judge { reply, server: &server, network: &network, certain, found: ReplyProblems::default() };
-    judge.leaves_provisioning();
-    judge.finds_brokers();
-    judge.saves_its_policies();
-    judge.has_valid_subjects();
-    judge.collectives();
-    judge.found.errors
+    let mut checker = ReplyChecker {
+        reply,
+        server: &server,
+        network: &network,
+        certainties,
+        problems: ReplyProblems::default(),
+    };
+    checker.check_leaves_provisioning_mode();
+    checker.check_broker_settings();
+    checker.check_policy_file_names();
+    checker.check_subject_names();
+    checker.check_collectives();
+    checker.problems.errors
 }
 
-struct Judge<'a> {
+struct ReplyChecker<'a> {
     reply: &'a HelperReply,
     server: &'a ReplyTarget<'a>,
     network: &'a ServerNetwork,
-    certain: ServerCertainties,
-    found: ReplyProblems,
+    certainties: ServerCertainties,
+    problems: ReplyProblems,
 }
 
-fn shown(text: &str) -> String {
+fn bounded_for_message(text: &str) -> String {
     escape_bounded(text, MAX_SHOWN)
 }
 
-fn list(text: &str) -> impl Iterator<Item = &str> {
+fn comma_separated(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim)
 }
 
@@ -249,7 +255,7 @@ fn uses_srv(reply: &HelperReply) -> bool {
     setting(reply, USE_SRV).is_none_or(is_true)
 }
 
-impl<'a> Judge<'a> {
+impl<'a> ReplyChecker<'a> {
     fn setting(&self, key: &str) -> Option<&'a str> {
         setting(self.reply, key)
     }
@@ -262,15 +268,15 @@ impl<'a> Judge<'a> {
         self.server.will_be_certified || !self.reply.certificate.is_empty()
     }
 
-    /// Otherwise the problem is only a warning.
+    /// In an unknown network, the problem is only a warning.
     fn refuse_if_network_known(&mut self, problem: String) {
         let is_known = self.network.trust != NetworkTrust::Unknown;
-        if is_known { &mut self.found.errors } else { &mut self.found.warnings }.push(problem);
+        if is_known { &mut self.problems.errors } else { &mut self.problems.warnings }.push(problem);
     }
 
     /// Other brokers may have another CA or issuer, so there the problem is only a warning.
     fn refuse_on_own_brokers(&mut self, problem: String) {
-        if self.certain.joins_network || self.network.trust == NetworkTrust::Unknown {
+        if self.certainties.joins_network || self.network.trust == NetworkTrust::Unknown {
             self.refuse_if_network_known(problem);
         } else {
             self.warn(format!("{problem} (ignore this if the server is meant for another network)"));
@@ -279,24 +285,24 @@ impl<'a> Judge<'a> {
 
     /// For a problem in every network, even an unknown one.
     fn refuse(&mut self, problem: String) {
-        self.found.errors.push(problem);
+        self.problems.errors.push(problem);
     }
 
     fn warn(&mut self, problem: String) {
-        self.found.warnings.push(problem);
+        self.problems.warnings.push(problem);
     }
 
     /// Reports a problem of the setting `key` with `report`. If the setting is missing and the server may get it from
     /// elsewhere, the problem is only a warning.
     fn report_setting(&mut self, key: &str, report: fn(&mut Self, String), problem: String) {
-        if self.setting(key).is_some() || self.certain.has_no_other_settings {
+        if self.setting(key).is_some() || self.certainties.has_no_other_settings {
             report(self, problem);
         } else {
             self.warn(problem);
         }
     }
 
-    fn leaves_provisioning(&mut self) {
+    fn check_leaves_provisioning_mode(&mut self) {
         if self.is_on(PROVISION) {
             self.refuse(format!(
                 "`configuration[\"{PROVISION}\"]` is not false, so the server will return to provisioning mode \
@@ -307,7 +313,7 @@ impl<'a> Judge<'a> {
                 "`configuration` has no `{PROVISION}`: set it to \"false\", or the server may return to \
                  provisioning mode after every restart"
             );
-            if self.certain.provisions_by_default {
+            if self.certainties.provisions_by_default {
                 self.report_setting(PROVISION, Self::refuse_if_network_known, problem);
             } else {
                 self.warn(problem);
@@ -315,7 +321,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn finds_brokers(&mut self) {
+    fn check_broker_settings(&mut self) {
         let Some(brokers) = self.setting(BROKERS) else {
             let uses_srv = uses_srv(self.reply);
             let has_domain = self.setting(SRV_DOMAIN).is_some();
@@ -339,23 +345,23 @@ impl<'a> Judge<'a> {
             };
         };
 
-        if list(brokers).any(|broker| host_and_port(broker).is_none()) {
+        if comma_separated(brokers).any(|broker| host_and_port(broker).is_none()) {
             self.refuse(format!(
                 "each broker in `{BROKERS}` needs a port, as in `nats://broker.example.net:4222`"
             ));
         }
     }
 
-    fn keeps_its_name(&mut self) {
+    fn check_identity(&mut self) {
         let own = self.server.identity.as_str();
         let Some(other) = self.setting("identity").filter(|name| *name != own) else { return };
         let text = format!(
             "`configuration[\"identity\"]` is {:?}, but the server's identity is {own:?}",
-            shown(other)
+            bounded_for_message(other)
         );
 
         if self.server.token_folder.is_some() {
-            self.found.errors.push(format!(
+            self.problems.errors.push(format!(
                 "{text}: the token would not match the configured identity, so the broker would \
                     refuse the server"
             ));
@@ -364,7 +370,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn saves_its_policies(&mut self) {
+    fn check_policy_file_names(&mut self) {
         let reply = self.reply;
         for (key, policies, end) in [
             ("action_policies", &reply.action_policies, ".policy"),
@@ -373,15 +379,14 @@ impl<'a> Judge<'a> {
             for name in policies.keys().filter(|name| !name.ends_with(end)) {
                 self.refuse(format!(
                     "the server will reject the policy `{}` in `{key}`: the file name must end with `{end}`",
-                    shown(name)
+                    bounded_for_message(name)
                 ));
             }
         }
     }
 
-    /// Compares the security provider with the kind of our network. Returns false if it certainly can't log
-    /// in.
-    fn provider_may_fit(&mut self, provider: Option<&str>) -> bool {
+    /// Compares the security provider with the kind of our network. Returns false if the server certainly can't log in.
+    fn check_provider_matches_network(&mut self, provider: Option<&str>) -> bool {
         let uses_tokens = provider == Some("choria");
         let wanted = match self.network.trust {
             NetworkTrust::Issuer { .. } if !uses_tokens => "`choria` in this network, which uses tokens",
@@ -402,20 +407,20 @@ impl<'a> Judge<'a> {
             return true;
         }
 
-        let found =
-            provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
+        let found = provider
+            .map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", bounded_for_message(provider)));
         self.report_setting(
             PROVIDER,
             Self::refuse_on_own_brokers,
             format!("`{PROVIDER}` is {found}, but must be {wanted}"),
         );
         // On the brokers of another network it may be right, so the other checks still apply.
-        !self.certain.joins_network
+        !self.certainties.joins_network
     }
 
-    fn logs_in(&mut self) {
+    fn check_authentication(&mut self) {
         let provider = self.setting(PROVIDER);
-        if !self.provider_may_fit(provider) {
+        if !self.check_provider_matches_network(provider) {
             return;
         }
 
@@ -432,7 +437,7 @@ impl<'a> Judge<'a> {
         // Without a certificate from us, it must already have one. The default provider is `puppet`.
         let has_own_files = !self.gets_certificate();
         match provider {
-            Some("choria") => self.token(),
+            Some("choria") => self.check_token(),
             Some("file" | "puppet") | None if self.is_on(SERVER_ANONYMOUS) => {
                 if self.server.token_folder.is_none() {
                     self.refuse_if_network_known(format!(
@@ -440,7 +445,7 @@ impl<'a> Judge<'a> {
                     ));
                 }
             }
-            Some("file") => self.certificate_files(),
+            Some("file") => self.check_certificate_files(),
             Some("puppet") | None if has_own_files && self.network.trust == NetworkTrust::Unknown => {}
             Some("puppet") | None if has_own_files => {
                 self.warn(format!(
@@ -458,15 +463,15 @@ impl<'a> Judge<'a> {
             Some(other) => {
                 self.refuse_if_network_known(format!(
                     "`{PROVIDER}` is `{}`, which is not a Choria security provider",
-                    shown(other)
+                    bounded_for_message(other)
                 ));
             }
         }
 
-        self.collectives();
+        self.check_collectives();
     }
 
-    fn token(&mut self) {
+    fn check_token(&mut self) {
         let Some(folder) = self.server.token_folder else {
             return self.refuse_if_network_known(
                 "the security provider `choria` needs a token, but `features.ed25519` is off".to_owned(),
@@ -479,13 +484,13 @@ impl<'a> Judge<'a> {
                 let problem = format!(
                     "`{key}` must be `{}/{name}`, or the server returns to provisioning mode; the directory is \
                      `ed25519_pubkey.directory` in the helper's input",
-                    shown(folder)
+                    bounded_for_message(folder)
                 );
                 self.report_setting(&key, Self::refuse_if_network_known, problem);
             }
         }
 
-        let other = OTHER_TOKENS.into_iter().find(|key| self.setting(key).is_some());
+        let other = CONFLICTING_TOKEN_SETTINGS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
             self.refuse_if_network_known(format!(
                 "remove `{key}`: the server exits if it is used with the security provider `choria`"
@@ -503,22 +508,22 @@ impl<'a> Judge<'a> {
                     "the server exits if both `{ISSUERS}` and `{TRUSTED_SIGNERS}` are set"
                 ));
             }
-            (Some(names), None) => self.issuers(names),
+            (Some(names), None) => self.check_issuers(names),
             (None, Some(_)) => {}
         }
     }
 
     /// Checks the issuers that the server will trust. Each is named after an organisation, the claim `ou` of
     /// tokens. That of the server's provisioning.jwt is taken to be ours.
-    fn issuers(&mut self, names: &str) {
+    fn check_issuers(&mut self, names: &str) {
         let expected = match self.network.trust {
             NetworkTrust::Issuer { public_key } => public_key,
             NetworkTrust::Unknown | NetworkTrust::Certificates { .. } => None,
         };
         let organisation = self.server.organisation;
 
-        for name in list(names) {
-            let key = format!("plugin.security.issuer.{}.public", shown(name));
+        for name in comma_separated(names) {
+            let key = format!("plugin.security.issuer.{}.public", bounded_for_message(name));
             match (self.setting(&key).map(hex::decode), expected) {
                 (None | Some(Err(_)), _) => {
                     let problem = format!("the server exits unless `{key}` is set to a hex-encoded public key");
@@ -536,40 +541,41 @@ impl<'a> Judge<'a> {
         let Some(organisation) = organisation else { return };
 
         // A reply that names another organisation both in the token and among the issuers probably means it.
-        let of_token = self.order().ou;
-        let joins_other_organisation = of_token != organisation && list(names).any(|name| name == of_token);
+        let of_token = self.token_order().ou;
+        let joins_other_organisation =
+            of_token != organisation && comma_separated(names).any(|name| name == of_token);
         if joins_other_organisation {
             return self.warn(format!(
                 "the server's token is for the organization `{}`, but its provisioning.jwt is for `{}`: make sure \
                  that its brokers trust the token's organization",
-                shown(&of_token),
-                shown(organisation)
+                bounded_for_message(&of_token),
+                bounded_for_message(organisation)
             ));
         }
 
-        if !list(names).any(|name| name == organisation) {
+        if !comma_separated(names).any(|name| name == organisation) {
             self.refuse_on_own_brokers(format!(
                 "`{ISSUERS}` must include `{}`, or the server refuses all requests",
-                shown(organisation)
+                bounded_for_message(organisation)
             ));
         }
         if of_token != organisation {
             self.refuse_on_own_brokers(format!(
                 "`server_claims.ou` must be `{}`, or the broker refuses the token",
-                shown(organisation)
+                bounded_for_message(organisation)
             ));
         }
     }
 
     /// The claims that the server's token would get. Its key doesn't matter here.
-    fn order(&self) -> ServerTokenOrder {
+    fn token_order(&self) -> ServerTokenOrder {
         let HelperReply { server_claims, configuration, .. } = self.reply;
         ServerTokenOrder::new(self.server.identity, [0; 32], server_claims.as_ref(), configuration)
     }
 
-    fn collectives(&mut self) {
-        let (listed, joined) = listed_and_joined(self.reply);
-        // `has_valid_subjects` has reported such a name.
+    fn check_collectives(&mut self) {
+        let (listed, joined) = listed_and_allowed_collectives(self.reply);
+        // `check_subject_names` has reported such a name.
         if !listed.iter().all(|name| subjects::is_valid_name(name)) {
             return;
         }
@@ -577,7 +583,7 @@ impl<'a> Judge<'a> {
         if let Some(name) = listed.iter().find(|name| !joined.contains(name)) {
             let problem = format!(
                 "the token does not allow the collective `{}`: list it in `server_claims.collectives`, and write `collectives` without spaces",
-                shown(name)
+                bounded_for_message(name)
             );
             if joined.is_empty() {
                 return self.refuse_if_network_known(problem);

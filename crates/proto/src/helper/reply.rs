@@ -121,7 +121,7 @@ impl fmt::Debug for HelperReply {
 pub fn decode_reply(bytes: &[u8]) -> Result<HelperReply, HelperReplyError> {
     let text = std::str::from_utf8(bytes)
         .map_err(|error| HelperReplyError::NotUtf8 { offset: error.valid_up_to() })?;
-    reply(&ReplyValue::reply(only_object(text)?))
+    read_reply(&ReplyValue::reply(only_object(text)?))
 }
 
 /// Reads the reply of a helper that is a provider: the outputs of its action `provision`. The same rules
@@ -130,10 +130,10 @@ pub fn decode_reply(bytes: &[u8]) -> Result<HelperReply, HelperReplyError> {
 /// # Errors
 /// [`HelperReplyError::Type`] with the key path.
 pub fn reply_of_outputs(outputs: &provider::Value) -> Result<HelperReply, HelperReplyError> {
-    reply(&ReplyValue::reply(&Zeroizing::new(outputs.to_json())))
+    read_reply(&ReplyValue::reply(&Zeroizing::new(outputs.to_json())))
 }
 
-fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
+fn read_reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
     let members = value.members()?;
     let member = |key| value.member(&members, key);
     let flag = |key| member(key).map_or(Ok(false), |value| value.bool());
@@ -209,7 +209,7 @@ fn only_object(text: &str) -> Result<&str, HelperReplyError> {
         }),
         Some(Err(error)) if body.starts_with('{') => Err(HelperReplyError::Syntax {
             offset: start + offset_of(body, error.line(), error.column()),
-            detail: syntax(&error),
+            detail: syntax_detail(&error),
         }),
         _ => Err(HelperReplyError::Leading { offset: start }),
     }
@@ -217,7 +217,7 @@ fn only_object(text: &str) -> Result<&str, HelperReplyError> {
 
 /// The parser's message without its line and column, because the error already contains the offset in the
 /// whole output.
-fn syntax(error: &serde_json::Error) -> String {
+fn syntax_detail(error: &serde_json::Error) -> String {
     let detail = JsonError::invalid(error).to_string();
     detail.rsplit_once(" at line ").map_or(detail.clone(), |(what, _)| what.to_owned())
 }
@@ -236,13 +236,13 @@ impl ServerClaimsOrder {
             exp: member("exp").map(|exp| exp.seconds()).transpose()?,
             collectives: member("collectives").map_or(Ok(Vec::new()), |list| list.string_list())?,
             ou: member("ou").map(|ou| ou.string()).transpose()?.filter(|ou| !ou.is_empty()),
-            permissions: member("permissions").map(|value| permissions(&value)).transpose()?,
+            permissions: member("permissions").map(|value| read_permissions(&value)).transpose()?,
             pub_subjects: member("pub_subjects").map_or(Ok(Vec::new()), |list| list.string_list())?,
         })
     }
 }
 
-fn permissions(value: &ReplyValue<'_>) -> Result<ServerPermissions, HelperReplyError> {
+fn read_permissions(value: &ReplyValue<'_>) -> Result<ServerPermissions, HelperReplyError> {
     let members = value.members()?;
     let allowed = |key| value.member(&members, key).map_or(Ok(false), |allowed| allowed.bool());
     Ok(ServerPermissions {
@@ -309,15 +309,15 @@ impl<'a> ReplyValue<'a> {
     }
 
     fn read<T: Deserialize<'a>>(&self, expected: &'static str) -> Result<T, HelperReplyError> {
-        serde_json::from_str(self.json).map_err(|_| self.wrong(expected))
+        serde_json::from_str(self.json).map_err(|_| self.type_error(expected))
     }
 
-    fn wrong(&self, expected: &'static str) -> HelperReplyError {
-        HelperReplyError::Type { path: self.path.to_string(), expected, found: self.found() }
+    fn type_error(&self, expected: &'static str) -> HelperReplyError {
+        HelperReplyError::Type { path: self.path.to_string(), expected, found: self.describe_found() }
     }
 
     /// The actual type, followed by the value if it is short and can't be secret.
-    fn found(&self) -> String {
+    fn describe_found(&self) -> String {
         match json::type_name(self.json) {
             name @ ("number" | "bool") if !is_sensitive(&self.path) => {
                 format!("{name} {}", escape_bounded(self.json, 24))
@@ -349,7 +349,7 @@ impl<'a> ReplyValue<'a> {
         match serde_json::from_str::<f64>(&text) {
             #[expect(clippy::cast_possible_truncation, reason = "a fraction is dropped, the range is tested")]
             Ok(seconds) if seconds.abs() < 1e15 => Ok(seconds as i64),
-            _ => Err(self.wrong(EXPECTED)),
+            _ => Err(self.type_error(EXPECTED)),
         }
     }
 

@@ -45,9 +45,8 @@ struct SecureReply<'a> {
     hash: Cow<'a, str>,
 }
 
-/// A payload and its envelope.
 #[derive(Serialize, Deserialize)]
-struct Layered<'a, E> {
+struct MessageLayer<'a, E> {
     #[serde(borrow)]
     protocol: Cow<'a, str>,
     #[serde(borrow)]
@@ -77,7 +76,7 @@ struct ReplyEnvelope<'a> {
 
 pub(super) fn request_body(request: &Request) -> Result<Zeroizing<Vec<u8>>, WireError> {
     let payload = std::str::from_utf8(&request.payload).map_err(|_| WireError::NotText)?;
-    Ok(json::to_secret_bytes(&Layered {
+    Ok(json::to_secret_bytes(&MessageLayer {
         protocol: REQUEST.into(),
         message: payload.into(),
         envelope: RequestEnvelope {
@@ -114,9 +113,9 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {
     let secure: SecureRequest<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REQUEST)?;
-    Layer::Secure.not_empty("message", &secure.message)?;
-    Layer::Secure.not_empty("signature", &secure.signature)?;
-    Layer::Secure.not_empty("pubcert", &secure.pubcert)?;
+    Layer::Secure.require_not_empty("message", &secure.message)?;
+    Layer::Secure.require_not_empty("signature", &secure.signature)?;
+    Layer::Secure.require_not_empty("pubcert", &secure.pubcert)?;
 
     let proof = if secure.signature == INSECURE {
         Proof::Insecure
@@ -131,14 +130,14 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
 }
 
 pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
-    let message: Layered<'_, Object<RequestEnvelope<'_>>> = Layer::Message.read(bytes)?;
+    let message: MessageLayer<'_, Object<RequestEnvelope<'_>>> = Layer::Message.read(bytes)?;
     Layer::Message.check_protocol(&message.protocol, REQUEST)?;
 
     let envelope = message.envelope.0;
-    Layer::Message.not_empty("message", &message.message)?;
-    Layer::Message.not_empty("callerid", &envelope.callerid)?;
-    Layer::Message.not_empty("collective", &envelope.collective)?;
-    Layer::Message.not_empty("agent", &envelope.agent)?;
+    Layer::Message.require_not_empty("message", &message.message)?;
+    Layer::Message.require_not_empty("callerid", &envelope.callerid)?;
+    Layer::Message.require_not_empty("collective", &envelope.collective)?;
+    Layer::Message.require_not_empty("agent", &envelope.agent)?;
     let id_length = envelope.requestid.chars().count();
     Layer::Message.require(id_length == ID_LENGTH, "requestid", "must have 32 characters")?;
     Layer::Message.require(envelope.ttl >= MIN_TTL, "ttl", "must be at least 30")?;
@@ -158,7 +157,7 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
 
 pub(super) fn secure_reply(reply: &Reply) -> Result<Zeroizing<Vec<u8>>, WireError> {
     let payload = std::str::from_utf8(&reply.payload).map_err(|_| WireError::NotText)?;
-    let message = json::to_secret_text(&Layered {
+    let message = json::to_secret_text(&MessageLayer {
         protocol: REPLY.into(),
         message: payload.into(),
         envelope: ReplyEnvelope {
@@ -184,7 +183,8 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<Reply, WireError> {
         return Err(WireError::Hash);
     }
 
-    let message: Layered<'_, Object<ReplyEnvelope<'_>>> = Layer::Message.read(secure.message.as_bytes())?;
+    let message: MessageLayer<'_, Object<ReplyEnvelope<'_>>> =
+        Layer::Message.read(secure.message.as_bytes())?;
     Layer::Message.check_protocol(&message.protocol, REPLY)?;
 
     let envelope = message.envelope.0;

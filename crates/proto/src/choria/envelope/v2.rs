@@ -121,9 +121,9 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {
     let secure: SecureRequest<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REQUEST)?;
-    Layer::Secure.not_empty("request", &secure.request)?;
-    Layer::Secure.not_empty("signature", &secure.signature)?;
-    Layer::Secure.not_empty("caller", &secure.caller)?;
+    Layer::Secure.require_not_empty("request", &secure.request)?;
+    Layer::Secure.require_not_empty("signature", &secure.signature)?;
+    Layer::Secure.require_not_empty("caller", &secure.caller)?;
 
     let signature = decode(Layer::Secure, "signature", &secure.signature)?.to_vec();
     let body = decode(Layer::Secure, "request", &secure.request)?;
@@ -133,10 +133,10 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
 pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     let message: RequestMessage<'_> = Layer::Message.read(bytes)?;
     Layer::Message.check_protocol(&message.protocol, REQUEST)?;
-    Layer::Message.not_empty("id", &message.id)?;
-    Layer::Message.not_empty("caller", &message.caller)?;
-    Layer::Message.not_empty("collective", &message.collective)?;
-    Layer::Message.not_empty("agent", &message.agent)?;
+    Layer::Message.require_not_empty("id", &message.id)?;
+    Layer::Message.require_not_empty("caller", &message.caller)?;
+    Layer::Message.require_not_empty("collective", &message.collective)?;
+    Layer::Message.require_not_empty("agent", &message.agent)?;
     Layer::Message.require(message.ttl >= 1, "ttl", "must be at least 1")?;
     Layer::Message.require(message.time >= 1, "time", "must be at least 1")?;
 

@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use super::{TokenError, VerifyKey};
 use crate::choria::chain::CHAIN_PREFIX;
 use crate::choria::fields;
-use crate::choria::token::shown;
+use crate::choria::token::bounded_for_message;
 
 /// Maximum length of a token, in bytes.
 // limit: certificates, keys, tokens, credentials: {bytes} for a token
@@ -80,7 +80,7 @@ impl StandardClaims {
         if self.purpose == expected {
             return Ok(());
         }
-        Err(TokenError::Purpose { found: shown(&self.purpose), expected })
+        Err(TokenError::Purpose { found: bounded_for_message(&self.purpose), expected })
     }
 }
 
@@ -108,7 +108,10 @@ pub(crate) struct Claims(Box<RawValue>);
 pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
     let (jwt, algorithm) = token_and_algorithm(jwt)?;
     if !algorithm.parse::<Algorithm>().is_ok_and(|algorithm| key.algorithms().contains(&algorithm)) {
-        return Err(TokenError::Algorithm { found: shown(&algorithm), expected: key.accepts() });
+        return Err(TokenError::Algorithm {
+            found: bounded_for_message(&algorithm),
+            expected: key.accepts(),
+        });
     }
 
     // The library would read the system's clock. `check_times` uses the time that the caller passes.

@@ -20,7 +20,7 @@ use super::{
     VerifyKey, check_times, decode, decode_unverified,
 };
 use crate::choria::chain::{self, ChainError};
-use crate::choria::token::shown;
+use crate::choria::token::bounded_for_message;
 
 /// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows
 /// neither the token nor the password.
@@ -72,7 +72,7 @@ pub struct ProvisioningClaims {
 impl fmt::Debug for ProvisioningClaims {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ProvisioningClaims")
-            .field("ou", &shown(&self.ou))
+            .field("ou", &bounded_for_message(&self.ou))
             .field("v2", &self.v2)
             .field("update", &self.update)
             .field("exp", &self.standard.exp)

@@ -109,8 +109,8 @@ fn rsa_from_pem(text: &str) -> Result<VerifyKey, TokenError> {
 /// Maximum length of received text in error messages, in characters.
 const MAX_SHOWN: usize = 96;
 
-/// Escapes and shortens received text for error messages.
-pub(crate) fn shown(text: &str) -> String {
+/// Escapes and shortens received text.
+pub(crate) fn bounded_for_message(text: &str) -> String {
     escape_bounded(text, MAX_SHOWN)
 }
 

@@ -8,8 +8,8 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 use super::names::{AlternativeName, subtrees};
 use super::{ChainDefect, ChainRefusal, signature};
 use crate::choria::authority::CertificateUse;
-use crate::choria::broker_certificate::is_handled;
-use crate::choria::token::shown;
+use crate::choria::broker_certificate::is_known_to_go;
+use crate::choria::token::bounded_for_message;
 
 /// A certificate that Go can't parse ends the handshake, even if no path needs it.
 pub(super) fn check_readable(certificate: &X509Certificate<'_>) -> Result<(), ChainRefusal> {
@@ -84,9 +84,10 @@ fn unknown_critical(extension: &X509Extension<'_>) -> Option<String> {
         ParsedExtension::SubjectAlternativeName(names) => {
             names.general_names.iter().any(|name| AlternativeName::of(name).is_some())
         }
-        other => is_handled(other),
+        other => is_known_to_go(other),
     };
-    (!is_known).then(|| format!("the critical extension {}", shown(&extension.oid.to_id_string())))
+    (!is_known)
+        .then(|| format!("the critical extension {}", bounded_for_message(&extension.oid.to_id_string())))
 }
 
 /// The name of the extended key usage that is lacking. A certificate without that extension allows every use.
@@ -99,10 +100,10 @@ fn missing_usage(certificate: &X509Certificate<'_>, usage: CertificateUse) -> Op
     (!is_listed && !listed.any).then_some(name)
 }
 
-/// `below` is the number of CAs between this one and the leaf.
+/// `intermediates_below` is the number of CAs between this one and the leaf.
 pub(super) fn check_authority(
     certificate: &X509Certificate<'_>,
-    below: usize,
+    intermediates_below: usize,
     is_root: bool,
 ) -> Result<(), ChainRefusal> {
     // Certificates before version 3 have no extensions, so they can't say that they are a CA.
@@ -116,8 +117,11 @@ pub(super) fn check_authority(
 
     let constraints = certificate.basic_constraints().ok().flatten();
     match constraints.and_then(|constraints| constraints.value.path_len_constraint) {
-        Some(most) if usize::try_from(most).is_ok_and(|most| below > most) => {
-            Err(ChainDefect::PathLength(most).of(certificate))
+        Some(max_path_length)
+            if usize::try_from(max_path_length)
+                .is_ok_and(|max_path_length| intermediates_below > max_path_length) =>
+        {
+            Err(ChainDefect::PathLength(max_path_length).of(certificate))
         }
         _ => Ok(()),
     }

@@ -4,8 +4,8 @@
 //! Go also applies the dates, usages and path length of a root, evaluates policies, and knows other name
 //! constraints.
 //!
-//! A *path* is a series of CAs from a certificate's issuer to a trusted root. There may be several, and one
-//! good path is enough: `accepted` keeps the good ones, and fails only if there is none.
+//! A *path* is a series of CAs from a certificate's issuer to a trusted root. There may be several, and one good path
+//! is enough.
 
 mod form;
 mod names;
@@ -14,12 +14,12 @@ mod patterns;
 mod policies;
 pub(super) mod signature;
 
-use self::names::{AlternativeName, NameLimits};
-use self::paths::{PathSearch, accepted};
+use self::names::{AlternativeName, CaNameConstraints};
+use self::paths::{PathSearch, good_paths_or_refusal};
 pub use self::patterns::NameCoverage;
 use super::authority::CertificateUse;
 use super::certificate::{date, parse};
-use super::token::shown;
+use super::token::bounded_for_message;
 use x509_parser::prelude::X509Certificate;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +61,10 @@ pub enum ChainDefect {
 
 impl ChainDefect {
     fn of(self, certificate: &X509Certificate<'_>) -> ChainRefusal {
-        ChainRefusal::Defect { subject: shown(&certificate.subject().to_string()), defect: self }
+        ChainRefusal::Defect {
+            subject: bounded_for_message(&certificate.subject().to_string()),
+            defect: self,
+        }
     }
 }
 
@@ -90,10 +93,10 @@ pub fn verify(
     let paths = search.paths(&|issuer| signature::has_signed(issuer, leaf))?;
 
     let results = paths.iter().map(|path| {
-        path.iter().try_for_each(|issuer| NameLimits::of(issuer).check_names_of(leaf))?;
+        path.iter().try_for_each(|issuer| CaNameConstraints::of(issuer).check_names_of(leaf))?;
         policies::check(path, Some(leaf))
     });
-    accepted(results).map(drop)
+    good_paths_or_refusal(results).map(drop)
 }
 
 fn parse_all(chain: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, ChainRefusal> {
@@ -109,8 +112,8 @@ pub struct SignerScope {
 
 #[derive(Debug, Clone)]
 struct ScopePath {
-    /// The name constraints of each CA on the path.
-    limits: Vec<NameLimits>,
+    /// One for each CA on the path.
+    limits: Vec<CaNameConstraints>,
     expires: i64,
     /// The result for a certificate that names no policy.
     without_policy: Result<(), ChainRefusal>,
@@ -123,7 +126,7 @@ impl SignerScope {
         let signing_ca = chain.first().ok_or(ChainRefusal::Damaged)?.clone();
 
         // Roots are not sent with a certificate.
-        chain.retain(|one| one.subject().as_raw() != one.issuer().as_raw());
+        chain.retain(|certificate| certificate.subject().as_raw() != certificate.issuer().as_raw());
         chain.iter().try_for_each(form::check_readable)?;
 
         let roots: Vec<_> = roots.iter().filter_map(|der| parse(der)).collect();
@@ -132,8 +135,12 @@ impl SignerScope {
         let paths = search.paths(&|issuer| paths::is_same_authority(issuer, &signing_ca))?;
 
         let paths = paths.iter().map(|path| ScopePath {
-            limits: path.iter().copied().map(NameLimits::of).collect(),
-            expires: path.iter().map(|one| one.validity().not_after.timestamp()).min().unwrap_or(now),
+            limits: path.iter().copied().map(CaNameConstraints::of).collect(),
+            expires: path
+                .iter()
+                .map(|certificate| certificate.validity().not_after.timestamp())
+                .min()
+                .unwrap_or(now),
             without_policy: policies::check(path, None),
         });
         Ok(Self { paths: paths.collect() })
@@ -142,7 +149,7 @@ impl SignerScope {
     /// Narrows it to certificates that name no policy, such as those that Quartermaster signs.
     pub fn without_policies(self) -> Result<Self, ChainRefusal> {
         let results = self.paths.into_iter().map(|path| path.without_policy.clone().map(|()| path));
-        Ok(Self { paths: accepted(results)? })
+        Ok(Self { paths: good_paths_or_refusal(results)? })
     }
 
     /// When its last path to a root ends, in Unix seconds.
@@ -153,7 +160,7 @@ impl SignerScope {
     pub fn check_name(&self, host: &str) -> Result<(), ChainRefusal> {
         let name = AlternativeName::of_host(host);
         let check = |path: &ScopePath| path.limits.iter().try_for_each(|limits| limits.check(&name));
-        accepted(self.paths.iter().map(check)).map(drop)
+        good_paths_or_refusal(self.paths.iter().map(check)).map(drop)
     }
 
     /// How many of the names that match `pattern` it may sign. `*` stands for any text.

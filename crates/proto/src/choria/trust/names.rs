@@ -9,7 +9,7 @@ use x509_parser::prelude::X509Certificate;
 
 use super::{ChainDefect, ChainRefusal, NameCoverage};
 use crate::choria::broker_certificate::ip_address;
-use crate::choria::token::shown;
+use crate::choria::token::bounded_for_message;
 
 /// A name or a constraint, of the kinds that Go knows.
 #[derive(Debug, Clone)]
@@ -95,7 +95,7 @@ impl AlternativeName {
 
     fn text(&self) -> String {
         match self {
-            Self::Dns(name) | Self::Email(name) | Self::Uri(name) => shown(name),
+            Self::Dns(name) | Self::Email(name) | Self::Uri(name) => bounded_for_message(name),
             Self::Ip(bytes) => ip_address(bytes).map_or_default(|address| address.to_string()),
         }
     }
@@ -140,16 +140,15 @@ pub(super) fn subtrees<'a>(
     lists.flatten().map(|subtree| &subtree.base)
 }
 
-/// The name constraints of one CA.
 #[derive(Debug, Clone, Default)]
-pub(super) struct NameLimits {
+pub(super) struct CaNameConstraints {
     /// The CA's name, for errors. `None` if it has no constraints.
     subject: Option<String>,
     permitted: Vec<AlternativeName>,
     excluded: Vec<AlternativeName>,
 }
 
-impl NameLimits {
+impl CaNameConstraints {
     pub(super) fn of(authority: &X509Certificate<'_>) -> Self {
         let Ok(Some(constraints)) = authority.name_constraints() else { return Self::default() };
         let known = |list: Option<&[GeneralSubtree<'_>]>| {
@@ -157,7 +156,7 @@ impl NameLimits {
         };
 
         Self {
-            subject: Some(shown(&authority.subject().to_string())),
+            subject: Some(bounded_for_message(&authority.subject().to_string())),
             permitted: known(constraints.value.permitted_subtrees.as_deref()),
             excluded: known(constraints.value.excluded_subtrees.as_deref()),
         }

@@ -6,12 +6,12 @@ use std::cell::Cell;
 
 use x509_parser::prelude::X509Certificate;
 
-use super::names::NameLimits;
+use super::names::CaNameConstraints;
 use super::{ChainRefusal, form, signature};
 use crate::choria::authority::CertificateUse;
 
 /// Go gives up after this many issuers.
-const MAX_TRIED: usize = 100;
+const MAX_ISSUERS_TRIED: usize = 100;
 
 /// The issuers of a certificate, with the root last.
 type IssuerPath<'a> = Vec<&'a X509Certificate<'a>>;
@@ -37,13 +37,13 @@ impl<'a> PathSearch<'a> {
 
     /// The paths without a defect whose first certificate passes `is_issuer`.
     pub(super) fn paths(&self, is_issuer: IsIssuer<'_>) -> Result<Vec<IssuerPath<'a>>, ChainRefusal> {
-        let linked = self.continuations(&[], is_issuer);
-        accepted(linked.into_iter().map(|path| self.check(&path).map(|()| path)))
+        let linked = self.extend_to_roots(&[], is_issuer);
+        good_paths_or_refusal(linked.into_iter().map(|path| self.check(&path).map(|()| path)))
     }
 
     /// All ways to extend `below`, the issuers found so far, up to a root. `is_issuer` selects the next
     /// certificate. Other defects are left to `check`, so that a refusal can name them.
-    fn continuations(
+    fn extend_to_roots(
         &self,
         below: &[&'a X509Certificate<'a>],
         is_issuer: IsIssuer<'_>,
@@ -54,7 +54,7 @@ impl<'a> PathSearch<'a> {
 
         for (candidate, is_root) in roots.chain(intermediates) {
             let is_loop = below.iter().any(|one| is_same_authority(one, candidate));
-            if self.tried.get() >= MAX_TRIED || is_loop || !is_issuer(candidate) {
+            if self.tried.get() >= MAX_ISSUERS_TRIED || is_loop || !is_issuer(candidate) {
                 continue;
             }
             self.tried.set(self.tried.get() + 1);
@@ -63,7 +63,7 @@ impl<'a> PathSearch<'a> {
             if is_root {
                 found.push(path);
             } else {
-                found.extend(self.continuations(&path, &|next| signature::has_signed(next, candidate)));
+                found.extend(self.extend_to_roots(&path, &|next| signature::has_signed(next, candidate)));
             }
         }
 
@@ -82,7 +82,7 @@ impl<'a> PathSearch<'a> {
             }
 
             // An issuer's name constraints also apply to the intermediates below it.
-            let limits = NameLimits::of(issuer);
+            let limits = CaNameConstraints::of(issuer);
             path.iter().take(below).try_for_each(|lower| limits.check_names_of(lower))?;
         }
 
@@ -95,7 +95,7 @@ pub(super) fn is_same_authority(one: &X509Certificate<'_>, other: &X509Certifica
 }
 
 /// One good path is enough. Without any, the first refusal is the reason.
-pub(super) fn accepted<T>(
+pub(super) fn good_paths_or_refusal<T>(
     results: impl Iterator<Item = Result<T, ChainRefusal>>,
 ) -> Result<Vec<T>, ChainRefusal> {
     let mut good = Vec::new();

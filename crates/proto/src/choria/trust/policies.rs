@@ -19,32 +19,38 @@ pub(super) fn check(
     let mut valid = BTreeSet::from([ANY_POLICY.to_owned()]);
     let mut required_by = None;
 
-    // How many more certificates may do without a policy, map policies, and use `anyPolicy`.
-    let mut optional_for = u32::MAX;
-    let mut mapping_for = u32::MAX;
-    let mut any_for = u32::MAX;
+    // These count the certificates that may still follow.
+    let mut until_policy_required = u32::MAX;
+    let mut until_mapping_inhibited = u32::MAX;
+    let mut until_any_inhibited = u32::MAX;
 
     for issuer in path.iter().rev().skip(1) {
         let is_self_issued = issuer.subject().as_raw() == issuer.issuer().as_raw();
-        let may_map = mapping_for > 0;
-        valid = continued(&valid, issuer, any_for > 0 || is_self_issued);
+        let may_map = until_mapping_inhibited > 0;
+        valid = policies_after(&valid, issuer, until_any_inhibited > 0 || is_self_issued);
 
         if !is_self_issued {
-            for count in [&mut optional_for, &mut mapping_for, &mut any_for] {
+            for count in [&mut until_policy_required, &mut until_mapping_inhibited, &mut until_any_inhibited]
+            {
                 *count = count.saturating_sub(1);
             }
         }
 
         for extension in issuer.extensions() {
             match extension.parsed_extension() {
-                ParsedExtension::PolicyMappings(found) => valid = mapped(&valid, &found.mappings, may_map),
-                ParsedExtension::InhibitAnyPolicy(found) => any_for = any_for.min(found.skip_certs),
+                ParsedExtension::PolicyMappings(found) => {
+                    valid = apply_mappings(&valid, &found.mappings, may_map);
+                }
+                ParsedExtension::InhibitAnyPolicy(found) => {
+                    until_any_inhibited = until_any_inhibited.min(found.skip_certs);
+                }
                 ParsedExtension::PolicyConstraints(found) => {
-                    mapping_for = mapping_for.min(found.inhibit_policy_mapping.unwrap_or(u32::MAX));
+                    until_mapping_inhibited =
+                        until_mapping_inhibited.min(found.inhibit_policy_mapping.unwrap_or(u32::MAX));
                     if let Some(count) = found.require_explicit_policy
-                        && count < optional_for
+                        && count < until_policy_required
                     {
-                        optional_for = count;
+                        until_policy_required = count;
                         required_by = Some(issuer);
                     }
                 }
@@ -53,16 +59,17 @@ pub(super) fn check(
         }
     }
 
-    let has_policy = leaf.is_some_and(|leaf| !continued(&valid, leaf, any_for > 0).is_empty());
+    let has_policy =
+        leaf.is_some_and(|leaf| !policies_after(&valid, leaf, until_any_inhibited > 0).is_empty());
     // The leaf counts as one more certificate, so a policy is already required at 1.
     match required_by {
-        Some(issuer) if optional_for <= 1 && !has_policy => Err(ChainDefect::Policy.of(issuer)),
+        Some(issuer) if until_policy_required <= 1 && !has_policy => Err(ChainDefect::Policy.of(issuer)),
         _ => Ok(()),
     }
 }
 
 /// The policies that are still valid after this certificate.
-fn continued(
+fn policies_after(
     valid: &BTreeSet<String>,
     certificate: &X509Certificate<'_>,
     allows_any: bool,
@@ -83,7 +90,11 @@ fn continued(
 }
 
 /// A policy that is mapped goes on under its new name, or ends if mapping is inhibited.
-fn mapped(valid: &BTreeSet<String>, mappings: &[PolicyMapping<'_>], may_map: bool) -> BTreeSet<String> {
+fn apply_mappings(
+    valid: &BTreeSet<String>,
+    mappings: &[PolicyMapping<'_>],
+    may_map: bool,
+) -> BTreeSet<String> {
     let mut kept = valid.clone();
     let mut renamed = Vec::new();
     for mapping in mappings {

@@ -8,7 +8,7 @@ use x509_parser::prelude::{SubjectPublicKeyInfo, X509Certificate};
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 use super::{ChainDefect, ChainRefusal};
-use crate::choria::broker_certificate::short_rsa_key;
+use crate::choria::broker_certificate::bits_if_short_rsa_key;
 
 const RSA: &str = "1.2.840.113549.1.1.1";
 const ED25519: &str = "1.3.101.112";
@@ -39,7 +39,7 @@ fn key_kind(key: &SubjectPublicKeyInfo<'_>) -> String {
 
 pub(super) fn is_known_key(key: &SubjectPublicKeyInfo<'_>) -> bool {
     match key_kind(key).as_str() {
-        RSA => short_rsa_key(key).is_none_or(|bits| bits >= MIN_RSA_BITS),
+        RSA => bits_if_short_rsa_key(key).is_none_or(|bits| bits >= MIN_RSA_BITS),
         ED25519 | P224 | P256 | P384 | P521 => true,
         _ => false,
     }
@@ -66,13 +66,13 @@ fn is_usual_pss(certificate: &X509Certificate<'_>) -> bool {
 }
 
 /// A signature that we have no means to verify counts as good.
-pub(in crate::choria) fn has_signed(issuer: &X509Certificate<'_>, one: &X509Certificate<'_>) -> bool {
-    if issuer.subject().as_raw() != one.issuer().as_raw() {
+pub(in crate::choria) fn has_signed(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    if issuer.subject().as_raw() != certificate.issuer().as_raw() {
         return false;
     }
 
     let key = issuer.public_key();
-    let signed_with = one.signature_algorithm.algorithm.to_id_string();
+    let signed_with = certificate.signature_algorithm.algorithm.to_id_string();
 
     // The parser's own verification lacks these combinations.
     let algorithm: &'static dyn VerificationAlgorithm = match (key_kind(key).as_str(), signed_with.as_str()) {
@@ -86,11 +86,11 @@ pub(in crate::choria) fn has_signed(issuer: &X509Certificate<'_>, one: &X509Cert
         // A key of this kind can't have made the signature.
         (RSA | ED25519, ECDSA_SHA256 | ECDSA_SHA384 | ECDSA_SHA512) => return false,
         // We can't verify these two: a key below 2048 bits with such a signature, and unusual PSS.
-        (RSA, RSA_SHA384 | RSA_PSS) if short_rsa_key(key).is_some() => return true,
-        (RSA, RSA_PSS) if !is_usual_pss(one) => return true,
-        _ => return one.verify_signature(Some(key)) != Err(X509Error::SignatureVerificationError),
+        (RSA, RSA_SHA384 | RSA_PSS) if bits_if_short_rsa_key(key).is_some() => return true,
+        (RSA, RSA_PSS) if !is_usual_pss(certificate) => return true,
+        _ => return certificate.verify_signature(Some(key)) != Err(X509Error::SignatureVerificationError),
     };
 
     let key = UnparsedPublicKey::new(algorithm, &key.subject_public_key.data);
-    key.verify(one.tbs_certificate.as_ref(), &one.signature_value.data).is_ok()
+    key.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).is_ok()
 }

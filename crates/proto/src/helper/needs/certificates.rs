@@ -1,6 +1,6 @@
 //! Checks that a helper's reply has what a server needs in order to authenticate with a certificate.
 
-use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
+use super::{NetworkTrust, ReplyChecker, ReplyProblems, bounded_for_message, is_file_in};
 use crate::choria::authority::CertificateUse;
 use crate::choria::certificate::{self, CERTIFICATE, CertificateFacts, blocks};
 use crate::choria::trust::{ChainRefusal, verify};
@@ -9,9 +9,9 @@ use crate::choria::trust::{ChainRefusal, verify};
 /// valid.
 const MAX_CLOCK_LEAD: i64 = 300;
 
-impl Judge<'_> {
+impl ReplyChecker<'_> {
     /// Checks that the settings name the files in which the server will save its key and certificates.
-    pub(super) fn certificate_files(&mut self) {
+    pub(super) fn check_certificate_files(&mut self) {
         let (reply, csr) = (self.reply, self.server.csr);
         let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
         let is_certified = self.gets_certificate();
@@ -51,7 +51,7 @@ impl Judge<'_> {
                     self.refuse_if_network_known(format!(
                         "`{}` must be `{}/{file}`, where the server saves that file",
                         key(name),
-                        shown(folder)
+                        bounded_for_message(folder)
                     ));
                 }
                 // The setting names the usual file, but no certificate will be saved for the new key.
@@ -61,14 +61,16 @@ impl Judge<'_> {
                          or add the section `certificates` to Quartermaster's configuration".to_owned(),
                     );
                 }
-                _ => self.warn(format!("the server exits unless `{}` is already on its disk", shown(path))),
+                _ => self.warn(format!(
+                    "the server exits unless `{}` is already on its disk",
+                    bounded_for_message(path)
+                )),
             }
         }
     }
 
     /// Checks the reply's certificate itself, and then that the server and our broker will trust each other.
-    /// `sent` are the CAs that the server gets, and `ours` those of choria.cfg.
-    pub(super) fn certificate(&mut self, now: i64) {
+    pub(super) fn check_certificate(&mut self, now: i64) {
         let reply = self.reply;
         let valid_from = CertificateFacts::first(&reply.certificate).map_or(now, |leaf| leaf.validity.start);
         let now = valid_from.clamp(now, now.saturating_add(MAX_CLOCK_LEAD));
@@ -77,27 +79,28 @@ impl Judge<'_> {
         let csr = self.server.csr.filter(|_| reply.key.is_none()).map(|csr| csr.csr.as_str());
         let found = judge_certificate(&reply.certificate, &reply.ca, csr, self.server.identity.as_str(), now);
         let is_usable = found.errors.is_empty();
-        self.found.errors.extend(found.errors);
-        self.found.warnings.extend(found.warnings);
+        self.problems.errors.extend(found.errors);
+        self.problems.warnings.extend(found.warnings);
 
         let NetworkTrust::Certificates { ca } = &self.network.trust else { return };
-        let [chain, sent, ours] = [&reply.certificate, &reply.ca, ca].map(|pem| blocks(pem, CERTIFICATE));
-        if !is_usable || ours.is_empty() {
+        let [chain, sent_cas, trusted_cas] =
+            [&reply.certificate, &reply.ca, ca].map(|pem| blocks(pem, CERTIFICATE));
+        if !is_usable || trusted_cas.is_empty() {
             return;
         }
 
-        let is_below = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
+        let any_chains_to = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
             certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
         };
         // Either side may have an intermediate CA where the other has its root.
-        if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
+        if !any_chains_to(&sent_cas, &trusted_cas) && !any_chains_to(&trusted_cas, &sent_cas) {
             self.refuse_on_own_brokers(
                 "`ca` does not contain the CA that choria.cfg trusts, so the server cannot verify its broker"
                     .to_owned(),
             );
         }
 
-        match verify(&chain, &ours, CertificateUse::Client, now) {
+        match verify(&chain, &trusted_cas, CertificateUse::Client, now) {
             Ok(()) => return,
             Err(ChainRefusal::UnknownIssuer) => {}
             Err(refusal) => {
@@ -107,19 +110,19 @@ impl Judge<'_> {
 
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
-        if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
+        if certificate::leads_to(&[chain.as_slice(), &sent_cas].concat(), &trusted_cas, now) {
             self.refuse_on_own_brokers(
                 "the intermediate certificate must follow the server's certificate in `certificate`, \
                 or the broker refuses the connection"
                     .to_owned(),
             );
         } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
-            verify(&chain, &sent, CertificateUse::Client, now)
+            verify(&chain, &sent_cas, CertificateUse::Client, now)
         {
             self.refuse_on_own_brokers(format!(
                 "even a broker that trusts `ca` refuses `certificate`: {refusal}"
             ));
-        } else if certificate::leads_to(&chain, &sent, now) {
+        } else if certificate::leads_to(&chain, &sent_cas, now) {
             self.warn(
                 "`certificate` was not issued by the CA in choria.cfg: make sure that the broker also trusts the \
                  issuing CA"
@@ -162,7 +165,8 @@ pub fn judge_certificate(
         );
     }
     if leaf.common_name.as_deref() != Some(identity) {
-        warnings.push(format!("`certificate` is for {}, not for {identity}", shown(&leaf.subject)));
+        warnings
+            .push(format!("`certificate` is for {}, not for {identity}", bounded_for_message(&leaf.subject)));
     }
 
     if authorities.is_empty() {

@@ -1,7 +1,7 @@
 //! Whether a helper's reply names the brokers that we use ourselves. Only then do we know which credentials they
 //! accept, and can treat a mismatch as an error.
 
-use super::{BROKERS, SRV_DOMAIN, list, setting, uses_srv};
+use super::{BROKERS, SRV_DOMAIN, comma_separated, setting, uses_srv};
 use crate::helper::HelperReply;
 
 /// The brokers that our own credentials are for.
@@ -18,11 +18,13 @@ impl OwnBrokers {
     /// server's own resolver knows where it leads.
     pub fn are_destination_of(&self, reply: &HelperReply) -> bool {
         if let Some(brokers) = setting(reply, BROKERS) {
-            return list(brokers).all(|broker| self.contains(broker));
+            return comma_separated(brokers).all(|broker| self.contains(broker));
         }
 
         match (setting(reply, SRV_DOMAIN), &self.srv_domain) {
-            (Some(theirs), Some(ours)) => uses_srv(reply) && is_same_name(theirs, ours),
+            (Some(server_domain), Some(own_domain)) => {
+                uses_srv(reply) && is_same_name(server_domain, own_domain)
+            }
             _ => false,
         }
     }

@@ -4,7 +4,7 @@
 //! servers, and its token would allow that. These checks see the finished configuration, so they apply whether a name
 //! comes from a helper, the rules, an inventory or a fact.
 
-use super::{Judge, list, shown};
+use super::{ReplyChecker, bounded_for_message, comma_separated};
 
 /// The settings that have one name.
 const SINGLE_NAMES: [(&str, &str); 3] =
@@ -18,14 +18,16 @@ pub(super) fn is_valid_name(name: &str) -> bool {
     !has_separator && name.split('.').all(|token| !["", "*", ">"].contains(&token))
 }
 
-impl Judge<'_> {
-    pub(super) fn has_valid_subjects(&mut self) {
+impl ReplyChecker<'_> {
+    pub(super) fn check_subject_names(&mut self) {
         let mut names = Vec::new();
         for (key, kind) in SINGLE_NAMES {
             names.extend(self.setting(key).map(|name| (key, kind, name)));
         }
         for key in COLLECTIVE_LISTS {
-            names.extend(self.setting(key).into_iter().flat_map(list).map(|name| (key, "collective", name)));
+            names.extend(
+                self.setting(key).into_iter().flat_map(comma_separated).map(|name| (key, "collective", name)),
+            );
         }
         let claimed = self.reply.server_claims.iter().flat_map(|claims| &claims.collectives);
         names.extend(claimed.map(|name| ("server_claims.collectives", "collective", name.trim())));
@@ -34,7 +36,7 @@ impl Judge<'_> {
             self.refuse(format!(
                 "the server cannot subscribe to the {kind} {:?} in `{key}`: a name must not contain spaces, and no \
                  part between its dots may be empty, `*` or `>`",
-                shown(name)
+                bounded_for_message(name)
             ));
         }
     }

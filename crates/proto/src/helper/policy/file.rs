@@ -87,14 +87,14 @@ pub(super) fn pattern_of(word: &str) -> Option<&str> {
 }
 
 impl PolicyRule<'_> {
-    /// Whether Choria can't read its conditions. It then refuses all whom the rule names.
-    pub(super) fn is_broken(&self) -> bool {
+    /// Choria then refuses every caller that the rule names.
+    pub(super) fn has_unreadable_conditions(&self) -> bool {
         let has_valid_facts = self.facts == "*" || self.facts.split(' ').all(is_comparison);
         !has_valid_facts || self.classes.is_empty() || self.classes.split(' ').any(is_comparison)
     }
 
-    /// Whether it names the request's caller and action. `None` if we can't tell.
-    fn names(&self, request: &PolicyRequest<'_>) -> Option<bool> {
+    /// `None` if we can't tell.
+    fn matches_caller_and_action(&self, request: &PolicyRequest<'_>) -> Option<bool> {
         if self.actions != "*" && !self.actions.split(' ').any(|action| action == request.action) {
             return Some(false);
         }
@@ -122,23 +122,24 @@ impl PolicyRule<'_> {
 pub(super) fn allows(policy: &str, request: &PolicyRequest<'_>) -> Option<bool> {
     // The results of the rules that may match, and that of the first certain one or the default.
     let mut possible = Vec::new();
-    let mut otherwise = false;
+    let mut fallback_result = false;
 
     for line in policy.lines().map(PolicyLine::parse) {
         match line {
             PolicyLine::Comment | PolicyLine::Compound | PolicyLine::Invalid => {}
-            PolicyLine::Default(word) => otherwise = word == "allow",
+            PolicyLine::Default(word) => fallback_result = word == "allow",
             PolicyLine::TooLong => {
-                otherwise = false;
+                fallback_result = false;
                 break;
             }
             PolicyLine::Rule(rule) => {
-                let result = rule.allows && !rule.is_broken();
-                let is_unconditional = rule.is_broken() || [rule.facts, rule.classes] == ["*", "*"];
-                match rule.names(request) {
+                let result = rule.allows && !rule.has_unreadable_conditions();
+                let is_unconditional =
+                    rule.has_unreadable_conditions() || [rule.facts, rule.classes] == ["*", "*"];
+                match rule.matches_caller_and_action(request) {
                     Some(false) => {}
                     Some(true) if is_unconditional => {
-                        otherwise = result;
+                        fallback_result = result;
                         break;
                     }
                     _ => possible.push(result),
@@ -147,5 +148,5 @@ pub(super) fn allows(policy: &str, request: &PolicyRequest<'_>) -> Option<bool> 
         }
     }
 
-    possible.iter().all(|result| *result == otherwise).then_some(otherwise)
+    possible.iter().all(|result| *result == fallback_result).then_some(fallback_result)
 }

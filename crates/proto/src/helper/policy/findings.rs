@@ -1,4 +1,4 @@
-//! Finds what Choria reads otherwise than the author of a policy must have meant it.
+//! Finds the parts of a server's policies that Choria reads differently than their author must have intended.
 
 use quartermaster_kit::text::escape_bounded;
 use regex::Regex;
@@ -11,7 +11,7 @@ const MAX_WARNINGS: usize = 5;
 /// In characters.
 const MAX_NAME: usize = 80;
 
-/// They quote no line, because a policy may be secret.
+/// The warnings quote no line, because a policy may be secret.
 pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
     if reply.leaves_no_rego(|_| true) {
         let warning = "the server will refuse every request, because it uses `rego_policy` and Choria deletes its Rego \
@@ -37,7 +37,7 @@ pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
             let line = PolicyLine::parse(text);
             match &line {
                 PolicyLine::Default(word) => allows_by_default = *word == "allow",
-                PolicyLine::Rule(rule) => allows_by_rule |= rule.allows && !rule.is_broken(),
+                PolicyLine::Rule(rule) => allows_by_rule |= rule.allows && !rule.has_unreadable_conditions(),
                 _ => {}
             }
             if let Some(mistake) = mistake(&line, text).filter(|_| warnings.len() < MAX_WARNINGS) {
@@ -69,10 +69,10 @@ pub fn locked_out_admins(reply: &HelperReply, admins: &[String]) -> Option<Strin
         admins.iter().any(|admin| may_allow_something(&policy, admin))
     });
 
-    let others = if admins.len() > 1 { " and the other admins" } else { "" };
+    let other_admins = if admins.len() > 1 { " and the other admins" } else { "" };
     (!admits_admin).then(|| {
         format!(
-            "the action policies allow none of the admins to send requests: allow `{}`{others}. In rules, write \
+            "the action policies allow none of the admins to send requests: allow `{}`{other_admins}. In rules, write \
              `${{fleet.admins}}`",
             escape_bounded(first, MAX_NAME)
         )
@@ -115,7 +115,7 @@ fn mistake_in_rule(rule: &PolicyRule<'_>, text: &str) -> Option<&'static str> {
         None => word.contains('=') && !word.starts_with('/') && !word.contains([',', '*']),
     };
 
-    if rule.is_broken() {
+    if rule.has_unreadable_conditions() {
         Some(
             "denies every caller that it lists: its fourth field must be facts or `*`, and its fifth classes or `*`",
         )

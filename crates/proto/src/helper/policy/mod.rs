@@ -12,7 +12,7 @@ use crate::choria::network::REPROVISION_ACTION;
 
 const REPROVISION_POLICY: &str = "choria_provision.policy";
 const ENABLE_DEFAULT: &str = "plugin.actionpolicy.enable_default";
-const OPEN: &str = "policy default allow\n";
+const ALLOW_ALL_POLICY: &str = "policy default allow\n";
 
 /// How a server decides who may reprovision it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl PolicyCaller {
 impl ReprovisionAuthority {
     pub fn of(reply: &HelperReply) -> Self {
         match reply.authorization_provider().as_deref() {
-            None => Self::Policy(OPEN.to_owned()),
+            None => Self::Policy(ALLOW_ALL_POLICY.to_owned()),
             Some("aaasvc" | "aaasvc_policy") => Self::Token,
             Some("action_policy") if !reply.action_policies.is_empty() => {
                 Self::Policy(reply.policy_in_force(REPROVISION_POLICY))
@@ -148,11 +148,12 @@ impl HelperReply {
     /// The policy of the agent whose own file has this name.
     fn policy_in_force(&self, file: &str) -> String {
         // Choria writes no empty file.
-        let written = |file: &str| self.action_policies.get(file).filter(|policy| !policy.is_empty());
-        let default = || written(&self.default_policy_file()).filter(|_| self.enables(ENABLE_DEFAULT));
+        let nonempty_policy = |file: &str| self.action_policies.get(file).filter(|policy| !policy.is_empty());
+        let default =
+            || nonempty_policy(&self.default_policy_file()).filter(|_| self.enables(ENABLE_DEFAULT));
 
-        match written(file).or_else(default) {
-            Some(policy) if self.allows_unconfigured() => format!("{OPEN}{policy}"),
+        match nonempty_policy(file).or_else(default) {
+            Some(policy) if self.allows_unconfigured() => format!("{ALLOW_ALL_POLICY}{policy}"),
             policy => policy.cloned().unwrap_or_default(),
         }
     }
