@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_actors::broker::ServerAddress;
 
-use super::description::{parse_address, host_and_port};
+use super::description::{host_and_port, parse_address};
 use super::{Description, Site, SiteError};
 
 const BROKER_FILES: [&str; 7] =
@@ -19,7 +19,8 @@ impl Description {
     fn is_reachable_at_any(&self, list: &[String]) -> bool {
         list.iter().filter_map(|text| parse_address(text).ok()).any(|known| {
             // A former host name still leads to the renamed broker, but nothing listens on a former port.
-            let is_former_name = self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
+            let is_former_name =
+                self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
             is_former_name || self.brokers.contains(&known)
         })
     }
@@ -34,7 +35,8 @@ impl Site {
     }
 
     pub(super) fn removed_brokers(&self) -> Vec<ServerAddress> {
-        let kept: Vec<_> = self.description.brokers.iter().filter_map(|new| self.previous_address(new)).collect();
+        let kept: Vec<_> =
+            self.description.brokers.iter().filter_map(|new| self.previous_address(new)).collect();
         self.applied.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
     }
 
@@ -73,8 +75,9 @@ impl Site {
     /// have would no longer contain a reachable broker.
     fn update_known_broker_lists(&mut self) -> Result<(), SiteError> {
         let mut lists = std::mem::take(&mut self.history.broker_lists);
-        let becomes_unreachable =
-            |list: &Vec<String>| self.applied.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list);
+        let becomes_unreachable = |list: &Vec<String>| {
+            self.applied.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list)
+        };
 
         if !self.is_forced
             && let Some(list) = lists.iter().find(|list| becomes_unreachable(list))
@@ -99,7 +102,8 @@ impl Site {
         let mut members = BTreeMap::new();
         let mut new = Vec::new();
         for broker in self.description.own_brokers() {
-            match self.previous_address(broker).and_then(|old| self.history.members.get(&host_and_port(old))) {
+            match self.previous_address(broker).and_then(|old| self.history.members.get(&host_and_port(old)))
+            {
                 Some(name) => {
                     members.insert(host_and_port(broker), name.clone());
                 }

@@ -12,7 +12,8 @@ use regex::{Captures, Regex};
 use super::Description;
 
 /// The actions of Choria's agent `rpcutil` that change nothing and show no configuration.
-const READ_ONLY_ACTIONS: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
+const READ_ONLY_ACTIONS: &str =
+    "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
 /// Stands for all admins in the rules, so a line with it needs no edit when they change.
 pub(super) const ALL_ADMINS: &str = "${fleet.admins}";
 /// The caller of a line that has lost all its callers and can't be removed. No client has this name.
@@ -38,7 +39,10 @@ fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> Strin
     if site.readers.is_empty() {
         return String::new();
     }
-    format!("{indent}allow{tab}{}{tab}{READ_ONLY_ACTIONS}{tab}*{tab}*{end}", caller_ids(site, &site.readers).join(" "))
+    format!(
+        "{indent}allow{tab}{}{tab}{READ_ONLY_ACTIONS}{tab}*{tab}*{end}",
+        caller_ids(site, &site.readers).join(" ")
+    )
 }
 
 /// The line that lets Quartermaster read the facts of running servers, escaped for a string in double quotes.
@@ -57,7 +61,10 @@ pub(super) fn policy_with_references(site: &Description) -> String {
 pub(super) fn default_policy(site: &Description) -> String {
     let facts = facts_line(site);
     let readers = readers_line(site, "", r"\t", r"\n");
-    format!(r"policy default deny\n{facts}{readers}allow\t{}\t*\t*\t*\n", caller_ids(site, &site.admins).join(" "))
+    format!(
+        r"policy default deny\n{facts}{readers}allow\t{}\t*\t*\t*\n",
+        caller_ids(site, &site.admins).join(" ")
+    )
 }
 
 /// Returns the rules with the operators of `after` instead of those of `before`.
@@ -99,12 +106,14 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
     let part = |name| line.name(name).map_or("", |found| found.as_str());
     let [indent, verb, tab, rest, end] = ["indent", "verb", "tab", "rest", "end"].map(part);
     let listed_callers: Vec<String> = part("callers").split(' ').map(str::to_owned).collect();
-    let lists_all =
-        |group: &[String]| !group.is_empty() && caller_ids(before, group).iter().all(|id| listed_callers.contains(id));
+    let lists_all = |group: &[String]| {
+        !group.is_empty() && caller_ids(before, group).iter().all(|id| listed_callers.contains(id))
+    };
 
     // A line that allows more than reading may be a personal grant to the only reader, so new readers don't
     // inherit it. They do inherit what is denied.
-    let is_for_readers = lists_all(&before.readers) && (part("actions") == READ_ONLY_ACTIONS || verb == "deny");
+    let is_for_readers =
+        lists_all(&before.readers) && (part("actions") == READ_ONLY_ACTIONS || verb == "deny");
     let refers_to_admins = listed_callers.iter().any(|caller| caller == ALL_ADMINS);
     let lists_admins = !refers_to_admins && lists_all(&before.admins);
 

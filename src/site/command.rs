@@ -184,7 +184,10 @@ fn replace_member(
         return Ok(());
     };
 
-    let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown_member_error(old))?;
+    let place = list
+        .iter()
+        .position(|name| name.eq_ignore_ascii_case(old))
+        .ok_or_else(|| unknown_member_error(old))?;
     list.splice(place..=place, new);
     Ok(())
 }
@@ -195,7 +198,9 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
     let old = old.map(|name| find_broker(site, name)).transpose()?;
     let new = match (new, &old) {
         // A new name without a port keeps the old port.
-        (Some(name), Some(old)) if let Ok(name) = parse_host(name) => Some(ServerAddress::new(name, old.port())),
+        (Some(name), Some(old)) if let Ok(name) = parse_host(name) => {
+            Some(ServerAddress::new(name, old.port()))
+        }
         (name, _) => name.map(parse_address).transpose().map_err(|error| error.to_string())?,
     };
 

@@ -79,7 +79,11 @@ impl Description {
             add(&operator.stem(), &self.caller(&operator.name), kind);
         }
         for broker in self.own_brokers() {
-            add(&format!("{}/broker", self.broker_subdirectory(broker)), broker.host(), CredentialKind::Broker);
+            add(
+                &format!("{}/broker", self.broker_subdirectory(broker)),
+                broker.host(),
+                CredentialKind::Broker,
+            );
         }
         credentials
     }
@@ -248,7 +252,8 @@ impl Site {
         if self.description.uses_tokens() && (is_new || self.needs_creating(&stem, ["jwt", "seed"])) {
             let issuer = self.issuer()?;
             let key = keys::create_seed(&stem, &mut self.files)?;
-            let token = broker_token(&self.name_in_cluster(broker), &key, &issuer, token_terms(Some(validity))?)?;
+            let token =
+                broker_token(&self.name_in_cluster(broker), &key, &issuer, token_terms(Some(validity))?)?;
             self.files.put_secret(format!("{stem}.jwt"), token);
         }
         Ok(())

@@ -209,7 +209,11 @@ impl Description {
             }
             lines.push(match overrides.iter().find(|found| found.key == key) {
                 Some(Override { value: real, file, .. }) => {
-                    format!("{key}: {}    # set in {file}; {DESCRIPTION} has {}", flow_style(real), flow_style(&value))
+                    format!(
+                        "{key}: {}    # set in {file}; {DESCRIPTION} has {}",
+                        flow_style(real),
+                        flow_style(&value)
+                    )
                 }
                 None => format!("{key}: {}", flow_style(&value)),
             });
@@ -276,7 +280,9 @@ impl Description {
                 return Err(ValueError::NotHostAndPort.to_string());
             }
             "brokers" => self.brokers = parse_list(value, parse_address)?,
-            "former_brokers" => self.former_brokers = parse_list(value, parse_renaming)?.into_iter().collect(),
+            "former_brokers" => {
+                self.former_brokers = parse_list(value, parse_renaming)?.into_iter().collect();
+            }
             "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
             "broker_folder" => self.broker_folder = parse_optional(value, parse_directory)?,
             "broker_data" => self.broker_data = parse_optional(value, parse_directory)?,
@@ -410,7 +416,8 @@ fn first_duplicate<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> O
 }
 
 pub(super) fn this_machine() -> String {
-    parse_host(&crate::environment::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
+    parse_host(&crate::environment::system_context().names.hostname())
+        .unwrap_or_else(|_| "localhost".to_owned())
 }
 
 fn to_command_line_value(node: &YamlNode) -> String {
@@ -422,7 +429,8 @@ fn to_command_line_value(node: &YamlNode) -> String {
         YamlValue::Text(text) => text.clone(),
         YamlValue::List(items) => items.iter().map(to_command_line_value).collect::<Vec<_>>().join(","),
         YamlValue::Map(entries) => {
-            let pairs = entries.iter().map(|(key, node)| format!("{}={}", key.text, to_command_line_value(node)));
+            let pairs =
+                entries.iter().map(|(key, node)| format!("{}={}", key.text, to_command_line_value(node)));
             pairs.collect::<Vec<_>>().join(",")
         }
     }

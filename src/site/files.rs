@@ -254,7 +254,8 @@ impl Files {
         let path = self.path(name);
         let write = || {
             // A new file belongs to the owner of its directory, also under sudo.
-            let nearest_existing = path.ancestors().find(|path| path.exists()).unwrap_or(&self.dir).metadata()?;
+            let nearest_existing =
+                path.ancestors().find(|path| path.exists()).unwrap_or(&self.dir).metadata()?;
             let mode = if path.exists() { nearest_existing.mode() & 0o777 } else { mode };
             replace(
                 &path,

@@ -179,7 +179,8 @@ pub(crate) fn not_installed(source: &Path) -> Option<String> {
     let needs_installing = |name: &String| {
         let Ok(Some(new)) = read_if_exists(&source.join(name)) else { return false };
         // It may have been copied by hand since.
-        let is_already_in_target = || read_if_exists(&target.join(name)).is_ok_and(|found| found.as_ref() == Some(&new));
+        let is_already_in_target =
+            || read_if_exists(&target.join(name)).is_ok_and(|found| found.as_ref() == Some(&new));
         installed.get(name) != Some(&recorded_version(name, &new)) && !is_already_in_target()
     };
     list_files(source, &is_never_installed).ok()?.into_iter().find(needs_installing)
@@ -188,7 +189,8 @@ pub(crate) fn not_installed(source: &Path) -> Option<String> {
 /// The record in `target`. `None` if it has none, or belongs to another site.
 fn installed_versions(source: &Path, target: &Path) -> Result<Option<Versions>, SiteError> {
     let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
-    let is_of_this_site = read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
+    let is_of_this_site =
+        read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
 
     Ok(installed.filter(|_| is_of_this_site))
 }
@@ -224,7 +226,8 @@ impl Installation {
 
         // admin.token never changes, so it identifies a site. Files that were copied from this site by hand have no
         // record, so `origin` stands in as their base.
-        let is_of_this_site = read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
+        let is_of_this_site =
+            read_if_exists(&target.join("admin.token"))? == read_if_exists(&source.join("admin.token"))?;
         let mut bases = match installed {
             Some(installed) => installed,
             None if is_of_this_site => origin,
@@ -233,7 +236,8 @@ impl Installation {
 
         // The log counts the site's changes of these files, so a lower count reveals an outdated copy.
         let log: ChangeLog = state::load(&Files::view(source), CHANGE_LOG_FILE)?.unwrap_or_default();
-        let installed_log: ChangeLog = state::load(&Files::view(target), CHANGE_LOG_FILE)?.unwrap_or_default();
+        let installed_log: ChangeLog =
+            state::load(&Files::view(target), CHANGE_LOG_FILE)?.unwrap_or_default();
         if is_of_this_site && log.count < installed_log.count && !is_forced {
             let why = "it is older than the installed files, so installing it could restore a removed admin or \
                  a retired key. Install from the current site directory, or add --force";
@@ -302,7 +306,8 @@ impl Installation {
             replace(path, bytes, wanted).map_err(unwritable(path))?;
         }
 
-        for (name, text) in [(INSTALLED, state::encode(&self.versions)), (CHANGE_LOG_FILE, state::encode(&self.log))]
+        for (name, text) in
+            [(INSTALLED, state::encode(&self.versions)), (CHANGE_LOG_FILE, state::encode(&self.log))]
         {
             let path = target.join(name);
             replace(&path, text.as_bytes(), access(0o600)).map_err(unwritable(&path))?;
@@ -342,7 +347,8 @@ fn credential_winner(
     found: &[u8],
     conflicts: &mut Conflicts<'_>,
 ) -> Side {
-    let is_replaced = base.is_some_and(|base| base.0.starts_with(DIGEST_PREFIX) && *base != recorded_version(name, found));
+    let is_replaced =
+        base.is_some_and(|base| base.0.starts_with(DIGEST_PREFIX) && *base != recorded_version(name, found));
     if !is_replaced {
         return Side::New;
     }
@@ -491,7 +497,9 @@ impl StateMove {
         }
 
         // After an interrupted move, both have the same journal.
-        if to.join(JOURNAL).exists() && read_if_exists(&to.join(JOURNAL))? != read_if_exists(&from.join(JOURNAL))? {
+        if to.join(JOURNAL).exists()
+            && read_if_exists(&to.join(JOURNAL))? != read_if_exists(&from.join(JOURNAL))?
+        {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because both {} and {} contain a journal. Decide which server records and \
                  host key bindings to keep, and move the other directory away",

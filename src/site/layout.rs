@@ -57,7 +57,11 @@ impl Description {
     }
 
     pub(super) fn state_dir(&self, site_dir: &Path) -> String {
-        if self.is_packaged() { SERVICE_STATE.to_owned() } else { self.provisioner_install_dir(site_dir) + "/state" }
+        if self.is_packaged() {
+            SERVICE_STATE.to_owned()
+        } else {
+            self.provisioner_install_dir(site_dir) + "/state"
+        }
     }
 
     /// Relative to the site directory.

@@ -14,7 +14,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::credentials::IMAGE_TOKEN;
-use super::description::{parse_address, parse_host, host_and_port};
+use super::description::{host_and_port, parse_address, parse_host};
 use super::files::{digest, unusable};
 use super::install::key_directory;
 use super::layout::{BROKER_DATA, SERVICE_FOLDER};
@@ -67,7 +67,8 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     let original_dir = original_folder(site, &choria_cfg)?;
     let default_install_dir = site.description.provisioner_install_dir(&original_dir);
     let install_dir = key_directory(&choria_cfg).map(|folder| folder.display().to_string());
-    site.description.provisioner_folder = install_dir.filter(|install_dir| *install_dir != default_install_dir);
+    site.description.provisioner_folder =
+        install_dir.filter(|install_dir| *install_dir != default_install_dir);
 
     adopt_brokers(site, &original_dir)?;
     adopt_image(site)?;
@@ -256,8 +257,11 @@ fn adopt_broker(site: &mut Site, original_dir: &Path, broker: &ServerAddress) ->
     // The description only names directories that differ from the default, which applies while the key is unset.
     description.broker_folder = None;
     let default_install_dir = description.broker_install_dir(original_dir, broker);
-    let install_dir = key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
-    let install_dir = install_dir.filter(|install_dir| install_dir.is_absolute()).map(|install_dir| install_dir.display().to_string());
+    let install_dir =
+        key_directory(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
+    let install_dir = install_dir
+        .filter(|install_dir| install_dir.is_absolute())
+        .map(|install_dir| install_dir.display().to_string());
     description.broker_folder = install_dir.filter(|install_dir| *install_dir != default_install_dir);
 
     description.broker_data = None;

@@ -164,7 +164,9 @@ impl FolderArgs {
         const SEED: &str = "offline/issuer.seed";
         match &self.issuer {
             Some(file) => keys::load_issuer(file),
-            None => keys::parse_seed(&read_offline_file(files, SEED, ", or use --issuer")?, &files.path(SEED)),
+            None => {
+                keys::parse_seed(&read_offline_file(files, SEED, ", or use --issuer")?, &files.path(SEED))
+            }
         }
     }
 
@@ -269,7 +271,9 @@ impl Site {
         site.applied_token = site.shared.token.clone();
 
         site.description = match site.files.get(DESCRIPTION)? {
-            Some(text) => site.applied.with_edits(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
+            Some(text) => {
+                site.applied.with_edits(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?
+            }
             None => site.applied.clone(),
         };
         Ok(site)

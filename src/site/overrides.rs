@@ -17,7 +17,9 @@ type ReadValue = fn(&Value) -> Value;
 
 /// Each key, and how to read it from provisioner.yaml.
 const IN_CONFIGURATION: [(&str, ReadValue); 5] = [
-    ("vault", |values| value_at(values, "/certificates/vault/address").as_str().map(without_credentials).into()),
+    ("vault", |values| {
+        value_at(values, "/certificates/vault/address").as_str().map(without_credentials).into()
+    }),
     ("names", |values| value_at(values, "/certificates/names")),
     ("admission", |values| (!value_at(values, "/admission").is_null()).into()),
     ("cluster", is_cluster),

@@ -86,7 +86,8 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         let ca_time_left =
             Duration::from_secs(authority.expires().saturating_sub(clock::now().seconds()).unsigned_abs());
         if ca_time_left < validity {
-            note = format!(", but the certificates expire together with their CA in {}", rounded(ca_time_left));
+            note =
+                format!(", but the certificates expire together with their CA in {}", rounded(ca_time_left));
         }
 
         match renew_certificate(&file, &authority, validity)? {
@@ -201,7 +202,8 @@ fn renew_token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<S
     let text = read(file)?;
     let jwt = text.trim();
     let terms = token_terms(Some(validity))?;
-    let wrong_signer = || unusable(file, "it was not signed by this issuer; move it away to renew the others");
+    let wrong_signer =
+        || unusable(file, "it was not signed by this issuer; move it away to renew the others");
 
     if let Ok(claims) = parse_client(jwt) {
         if !has_signed(issuer, jwt) {

@@ -16,7 +16,7 @@ use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
 use super::credentials::IMAGE_TOKEN;
-use super::description::{this_machine, host_and_port};
+use super::description::{host_and_port, this_machine};
 use super::merge::yaml::flow_style;
 use super::operators::RULES;
 use super::overrides::Override;
@@ -79,8 +79,8 @@ impl Report {
         steps.add_server_and_operator_steps();
 
         let overrides = site.overrides()?.into_iter();
-        let overrides =
-            overrides.map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow_style(&value)));
+        let overrides = overrides
+            .map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow_style(&value)));
 
         Ok(Self {
             weakenings: site.description.weakenings(&site.applied),
@@ -272,7 +272,9 @@ impl Steps<'_> {
         if !before.kubernetes {
             let install_dir = before.provisioner_install_dir(dir);
             if !Path::new(&install_dir).starts_with(dir) {
-                self.add(format!("If you have edited files in {install_dir}, make the same edits in provisioner/."));
+                self.add(format!(
+                    "If you have edited files in {install_dir}, make the same edits in provisioner/."
+                ));
             }
             self.add_commands(
                 "Create the secret, and install the Helm chart as described in docs/kubernetes.md:",

@@ -28,8 +28,13 @@ const CONFIGURATIONS: [&str; 3] = ["provisioner.yaml", "choria.cfg", "rules.yaml
 /// A file that is about to be installed: its path and its content.
 pub(super) type NewFile<'a> = (&'a Path, &'a [u8]);
 
-/// Fails if an instance could not start with `target` after these writes. The files are made for the directory `install_dir`.
-pub(super) fn require_valid(target: &Path, install_dir: &Path, writes: &[NewFile<'_>]) -> Result<(), SiteError> {
+/// Fails if an instance could not start with `target` after these writes. The files are made for the directory
+/// `install_dir`.
+pub(super) fn require_valid(
+    target: &Path,
+    install_dir: &Path,
+    writes: &[NewFile<'_>],
+) -> Result<(), SiteError> {
     // Beside the destination, relative paths such as `../inventory` lead to the same files.
     let beside = target.parent().and_then(|parent| tempfile::TempDir::with_prefix_in(PREFIX, parent).ok());
     let staged =

@@ -9,7 +9,7 @@ use quartermaster_proto::choria::network::BrokerFile;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
-use super::comments::{CURRENT, Comments, BEFORE_0_6};
+use super::comments::{BEFORE_0_6, CURRENT, Comments};
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow_style};
@@ -31,7 +31,11 @@ const IMAGE: &[(&str, &str, u32)] = &[
     ("install.sh", include_str!("init/image/install.sh"), PROGRAM_MODE),
     ("quartermaster-evidence", include_str!("init/image/quartermaster-evidence"), PROGRAM_MODE),
     ("quartermaster-evidence.path", include_str!("init/image/quartermaster-evidence.path"), PUBLIC_MODE),
-    ("quartermaster-evidence.service", include_str!("init/image/quartermaster-evidence.service"), PUBLIC_MODE),
+    (
+        "quartermaster-evidence.service",
+        include_str!("init/image/quartermaster-evidence.service"),
+        PUBLIC_MODE,
+    ),
     ("quartermaster-rescue", include_str!("init/image/quartermaster-rescue"), PROGRAM_MODE),
     ("quartermaster-rescue.service", include_str!("init/image/quartermaster-rescue.service"), PUBLIC_MODE),
     ("quartermaster-rescue.timer", include_str!("init/image/quartermaster-rescue.timer"), PUBLIC_MODE),
@@ -72,7 +76,12 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
         if history.serves_operators
             && let Some(key) = history.control_keys.get(&operator.name)
         {
-            add(&operator.folder, "control.yaml", format!("{}\n{CONTROL}", comments(site).control), PUBLIC_MODE);
+            add(
+                &operator.folder,
+                "control.yaml",
+                format!("{}\n{CONTROL}", comments(site).control),
+                PUBLIC_MODE,
+            );
             add(&operator.folder, "control.key", key.0.to_string(), SECRET_MODE);
         }
         folders_with_ca_pem.push(operator.folder);
@@ -162,7 +171,8 @@ fn provisioner_yaml(site: &Site) -> Result<String, SiteError> {
     }
 
     let rollback = if was_generated_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
-    let deadline = if was_generated_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
+    let deadline =
+        if was_generated_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
     text.push(format!("renewal: {{enabled: true{rollback}{deadline}}}\nduplicates: wait\n"));
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());

@@ -190,7 +190,8 @@ impl Site {
             Some(found) => {
                 let base = Description::parse(&found).map_or_default(|found| found.text());
                 let text = merge::merge(DESCRIPTION, &base, &found, &applied, Side::New).text;
-                let matches_description = Description::parse(&text).is_ok_and(|merged| merged == self.description);
+                let matches_description =
+                    Description::parse(&text).is_ok_and(|merged| merged == self.description);
                 if matches_description { text } else { applied.clone() }
             }
             None => applied.clone(),

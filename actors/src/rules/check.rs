@@ -14,7 +14,7 @@ use quartermaster_proto::helper::{HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 
 use super::cells::EMPTY_PAGE;
-use super::evaluate::{stop_message, refers_to};
+use super::evaluate::{refers_to, stop_message};
 use super::file::{Rule, RuleSet, report};
 use super::reply::{RulesSite, merge, normalize_reply};
 use super::{fleet, typos};
@@ -100,8 +100,9 @@ impl RuleSet {
 
             let (inherited, own) = known(rule, &scope)?;
             let rule_output = merge(inherited, own);
-            let brokers =
-                site.broker_defaults(&rule_output).map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
+            let brokers = site
+                .broker_defaults(&rule_output)
+                .map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
             let defaults = Value::object([
                 ("configuration", brokers.collect()),
                 ("action_policies", RulesSite::default_policies(network)),
@@ -120,7 +121,9 @@ impl RuleSet {
     /// because it must not see `row`.
     pub(super) fn unknown_scope(&self, faults: &mut Faults) -> Scope {
         let mut scope = Scope::default();
-        scope.roots.insert("server".to_owned(), PartialValue::Unknown(object_type(SERVER_FIELDS, &Type::Any)));
+        scope
+            .roots
+            .insert("server".to_owned(), PartialValue::Unknown(object_type(SERVER_FIELDS, &Type::Any)));
         let machine = object_type(["key", "evidence", "labels"], &Type::Any);
         scope.roots.insert("machine".to_owned(), PartialValue::Unknown(machine));
 
@@ -215,7 +218,9 @@ fn resembles_condition(message: &StepTemplate) -> bool {
 
             has_operator || starts_like_expression || is_negation
         }
-        StepTemplate::Text(parts) => !parts.iter().any(is_nonblank_literal) || parts.iter().any(resembles_condition),
+        StepTemplate::Text(parts) => {
+            !parts.iter().any(is_nonblank_literal) || parts.iter().any(resembles_condition)
+        }
         _ => false,
     }
 }
@@ -227,7 +232,10 @@ fn is_nonblank_literal(part: &StepTemplate) -> bool {
 impl Rule {
     /// False if it defers or shuts down every server that it matches.
     pub(super) fn may_configure(&self, scope: &Scope) -> bool {
-        !self.defer_and_shutdown.iter().any(|(name, template)| matches!(stop_message(name, template, scope), Ok(Some(_))))
+        !self
+            .defer_and_shutdown
+            .iter()
+            .any(|(name, template)| matches!(stop_message(name, template, scope), Ok(Some(_))))
     }
 
     pub(super) fn allows_every_name(&self) -> bool {

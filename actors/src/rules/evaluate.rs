@@ -161,7 +161,8 @@ impl Rule {
     fn when_holds(&self, scope: &Scope) -> Result<bool, RulesError> {
         let Some(when) = &self.when else { return Ok(true) };
 
-        let holds = when.condition(scope).map_err(|errors| self.expression_error("`when`: ", &errors, scope))?;
+        let holds =
+            when.condition(scope).map_err(|errors| self.expression_error("`when`: ", &errors, scope))?;
         Ok(holds == Some(true))
     }
 
@@ -180,7 +181,11 @@ impl Rule {
     ///
     /// `defaults` builds the lowest layer. It receives the two upper layers, because their brokers select the network
     /// whose defaults apply.
-    fn reply_value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
+    fn reply_value(
+        &self,
+        scope: &Scope,
+        defaults: impl FnOnce(&Value) -> Value,
+    ) -> Result<Value, RulesError> {
         // After `defer` or `shutdown`, the rest of the reply isn't needed, and may refer to a row that is missing.
         if let Some(reply) = self.defer_or_shutdown_reply(scope)? {
             return Ok(reply);
@@ -230,7 +235,12 @@ impl Rule {
     }
 
     /// Builds the error for an expression, with a hint if a value was missing. `part` begins the message.
-    pub(super) fn expression_error(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
+    pub(super) fn expression_error(
+        &self,
+        part: &str,
+        errors: &[ValidationError],
+        scope: &Scope,
+    ) -> RulesError {
         let problem = ValidationError::join(errors);
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
 

@@ -249,7 +249,10 @@ impl RuleKeys {
             title: format!("rule {number} (line {line})"),
             names: names.unwrap_or_default(),
             when: when.map(|when| part("when", &when)),
-            defer_and_shutdown: defer_and_shutdown.iter().map(|(name, value)| (*name, part(name, value))).collect(),
+            defer_and_shutdown: defer_and_shutdown
+                .iter()
+                .map(|(name, value)| (*name, part(name, value)))
+                .collect(),
             inherited_keys: without_overridden(all, &own_keys).unwrap_or(StepTemplate::Literal(Value::Null)),
             own_keys,
             key,

@@ -273,8 +273,9 @@ impl Rules {
         Arc::clone(&self.current.read().set)
     }
 
-    /// If a file changes again during `SETTLE_TIME` or while it is read, this returns without updating `tracked_files`, so the next
-    /// call starts over. A version with errors does update `tracked_files`, and so is only read and reported once.
+    /// If a file changes again during `SETTLE_TIME` or while it is read, this returns without updating `tracked_files`,
+    /// so the next call starts over. A version with errors does update `tracked_files`, and so is only read and
+    /// reported once.
     async fn reload_if_changed(&self) {
         let mut tracked_files = self.tracked_files.lock().await;
         let changed = tracked_files.with_current_metadata();

@@ -42,7 +42,10 @@ impl RulesSite {
 
     /// The default settings with which the server finds its brokers. SRV lookups are not turned off for a rule that
     /// sets their domain, or that removes the list of brokers.
-    pub(super) fn broker_defaults(&self, rule_output: &Value) -> impl Iterator<Item = &(&'static str, String)> {
+    pub(super) fn broker_defaults(
+        &self,
+        rule_output: &Value,
+    ) -> impl Iterator<Item = &(&'static str, String)> {
         let needs_srv = choria_setting(rule_output, SRV_DOMAIN).is_some_and(|domain| !domain.is_null())
             || choria_setting(rule_output, BROKERS).is_some_and(Value::is_null);
         self.brokers.iter().filter(move |(key, _)| !(needs_srv && *key == USE_SRV))

@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::cells::EMPTY_PAGE;
 use super::check::{SERVER_FIELDS, known_parts, with_permissive_policies};
-use super::evaluate::{stop_message, refers_to};
+use super::evaluate::{refers_to, stop_message};
 use super::file::{Rule, RuleSet};
 use super::fleet::{self, AdminList};
 use super::reply::{merge, normalize_reply};
@@ -154,7 +154,8 @@ impl RuleSet {
         for rule in &self.rules {
             // A rule that fails for every unlisted server configures none.
             let holds = rule.condition(&scope);
-            let fails = holds.is_err() && rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, None));
+            let fails =
+                holds.is_err() && rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, None));
             if holds == Ok(Some(false)) {
                 continue;
             }
@@ -193,7 +194,8 @@ impl RuleSet {
                 Ok(Some(false)) => continue,
                 Ok(holds) => (name_surely_matches && holds.is_some(), rule.result(scope, name)),
                 Err(problem) => {
-                    let is_certain = rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, name));
+                    let is_certain =
+                        rule.when.as_ref().is_some_and(|when| reads_only_known_values(when, name));
                     (name_surely_matches && is_certain, Err(RuleProblem { problem, is_certain }))
                 }
             };
@@ -246,7 +248,9 @@ impl Rule {
     fn validate_constants(&self, scope: &Scope, faults: &mut Faults) {
         // A policy whose text depends on the server is assumed to allow everything, so that it causes no false problem.
         let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_permissive_policies);
-        let (Some(inherited), Some(own)) = (known(&self.inherited_keys), known(&self.own_keys)) else { return };
+        let (Some(inherited), Some(own)) = (known(&self.inherited_keys), known(&self.own_keys)) else {
+            return;
+        };
         let rule_output = merge(known_parts(&inherited), known_parts(&own));
         let Ok(reply) = reply_of_outputs(&normalize_reply(&rule_output)) else { return };
 
@@ -289,7 +293,10 @@ impl Rule {
                 Ok(None) => may_have_stopped |= !matches!(template.condition(scope), Ok(Some(_))),
                 Err(errors) => {
                     let problem = problem_of(self.expression_error(&format!("`{key}`: "), &errors, scope));
-                    return Err(RuleProblem { problem, is_certain: !may_have_stopped && reads_only_known_values(template, name) });
+                    return Err(RuleProblem {
+                        problem,
+                        is_certain: !may_have_stopped && reads_only_known_values(template, name),
+                    });
                 }
             }
         }
@@ -298,8 +305,9 @@ impl Rule {
             None if may_have_stopped => Ok(RowResult::Undecided),
             None => Ok(RowResult::Configured),
             Some(problem) => {
-                let is_certain =
-                    !may_have_stopped && is_failure_certain(&self.inherited_keys, name) && is_failure_certain(&self.own_keys, name);
+                let is_certain = !may_have_stopped
+                    && is_failure_certain(&self.inherited_keys, name)
+                    && is_failure_certain(&self.own_keys, name);
                 Err(RuleProblem { problem, is_certain })
             }
         }

@@ -54,8 +54,8 @@ pub struct VaultFault {
 /// Checks every key, token and certificate in the settings. Doesn't need the actor. `now` is used to find
 /// expired tokens and certificates. The problems are in the order of the settings.
 ///
-/// `untrusted_signer_severity` is the severity to report if the brokers of choria.cfg would refuse tokens from the signing key.
-/// That does no harm if servers are sent to another network.
+/// `untrusted_signer_severity` is the severity to report if the brokers of choria.cfg would refuse tokens from the
+/// signing key. That does no harm if servers are sent to another network.
 pub fn examine_keys(
     settings: &VaultSettings,
     untrusted_signer_severity: VaultSeverity,
@@ -92,7 +92,12 @@ pub fn examine_keys(
 }
 
 /// Like `examine_keys`, for the token of the fleet connection, which reaches servers that are in service.
-pub fn examine_fleet(token_file: &Path, seed_file: &Path, is_used_for_cluster: bool, now: WallClock) -> Vec<VaultFault> {
+pub fn examine_fleet(
+    token_file: &Path,
+    seed_file: &Path,
+    is_used_for_cluster: bool,
+    now: WallClock,
+) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
     let granted = faults.check_client_token("fleet.token_file", token_file, "fleet.seed_file", seed_file);
     let Some(granted) = granted else { return faults.found };

@@ -178,14 +178,21 @@ pub(super) fn key_matches_token(seed: &SigningKey, token: &ClientClaims) -> bool
 
 pub(super) fn parse_key(label: &'static str) -> impl Fn(&str, &Path) -> Result<SigningKey, VaultError> {
     move |text, path| {
-        SigningKey::from_text(text).map_err(|source| VaultError::Key { what: label, path: path.to_owned(), source })
+        SigningKey::from_text(text).map_err(|source| VaultError::Key {
+            what: label,
+            path: path.to_owned(),
+            source,
+        })
     }
 }
 
 pub(super) fn parse_token(label: &'static str) -> impl Fn(&str, &Path) -> Result<Token, VaultError> {
     move |text, path| {
-        let claims =
-            parse_client(text).map_err(|source| VaultError::Token { what: label, path: path.to_owned(), source })?;
+        let claims = parse_client(text).map_err(|source| VaultError::Token {
+            what: label,
+            path: path.to_owned(),
+            source,
+        })?;
         Ok(Token { jwt: SecretString::from(text.trim()), claims })
     }
 }

@@ -224,7 +224,8 @@ impl VaultHandle {
     /// Issues and records a server token. Logs a warning for the host if the validity had to be corrected.
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
         let attempt_span = tracing::Span::current();
-        self.run_on_worker(move |store| attempt_span.in_scope(|| store.issue_server_token(&order, None))).await
+        self.run_on_worker(move |store| attempt_span.in_scope(|| store.issue_server_token(&order, None)))
+            .await
     }
 
     /// Issues a token that expires at `until`, in Unix seconds, or with the signing token if that is earlier.
@@ -269,7 +270,8 @@ impl VaultHandle {
         // Vault is asked from this task, so that no signing thread waits for the network.
         let answer = remote.sign(&name, &csr, until).await?;
         let signed_name = name.clone();
-        let issued = self.run_on_worker(move |store| store.certifier()?.verify_and_log(&name, &csr, &answer)).await?;
+        let issued =
+            self.run_on_worker(move |store| store.certifier()?.verify_and_log(&name, &csr, &answer)).await?;
 
         // A real certificate shows that Vault signs, so no test certificate is needed for a while.
         remote.note_issued(&signed_name);
@@ -281,8 +283,8 @@ impl VaultHandle {
         self.run_on_worker(|store| store.certifier().map_or(Ok(None), Certifier::vault_client)).await
     }
 
-    /// Checks that `certificates.vault`, if it is set, signs certificates now. No cached result counts. None is issued
-    /// to a server.
+    /// Checks that `certificates.vault`, if it is set, signs certificates now. No cached result counts, and no server
+    /// gets a certificate.
     pub(crate) async fn probe_certificates(&self) -> Result<(), VaultError> {
         let Some(remote) = self.remote_ca().await? else { return Ok(()) };
         let limits = remote.limits(Duration::ZERO).await?;
@@ -359,9 +361,10 @@ impl settings::VaultSettings {
     /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
     pub fn supervised(self, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<VaultKeeper>) {
         let handle = VaultHandle::new(&self);
-        let child_spec = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-            VaultKeeper::new(self.clone(), environment.clone(), Some(notice))
-        });
+        let child_spec =
+            ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+                VaultKeeper::new(self.clone(), environment.clone(), Some(notice))
+            });
         (handle, child_spec)
     }
 

@@ -143,7 +143,9 @@ impl KnownNetwork {
     /// Whether the client token in this file is from the same issuer as our own. The daemon passes the token of the
     /// fleet connection, to learn whether running servers trust the issuer that choria.cfg shows.
     pub fn shares_issuer_with(&self, token_file: &Path) -> bool {
-        let NetworkTrust::Issuer { public_key: Some(own_issuer) } = self.current().trust else { return false };
+        let NetworkTrust::Issuer { public_key: Some(own_issuer) } = self.current().trust else {
+            return false;
+        };
         let Some(token) = files::try_read(token_file) else { return false };
 
         issuer_of_client(&token, self.verify_key().as_ref()) == Some(own_issuer)

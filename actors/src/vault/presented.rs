@@ -45,7 +45,8 @@ impl PresentedCertificate {
         // The chain was accepted, so an issuer that has expired already is not needed.
         let issuers = intermediates.iter().filter_map(|der| validity(der)).filter(|(_, end)| *end >= now);
         let earliest_expiring = issuers.chain(validity(leaf)).min_by_key(|(_, end)| *end);
-        let earliest_expiring = earliest_expiring.map(|(issued, expires)| Self { issued, expires, is_verified });
+        let earliest_expiring =
+            earliest_expiring.map(|(issued, expires)| Self { issued, expires, is_verified });
 
         // This fails for handshakes that are not observed.
         let _ = PRESENTED.try_with(|presented| presented.set(earliest_expiring));

@@ -39,7 +39,10 @@ use crate::vault::settings::VaultSettings;
 enum RequestSigner {
     Insecure,
     /// Version 1 of Choria's protocol, with X.509 certificates.
-    File { certificate: WatchedFile<String>, key: WatchedFile<SigningKey> },
+    File {
+        certificate: WatchedFile<String>,
+        key: WatchedFile<SigningKey>,
+    },
     /// Version 2, with tokens.
     Choria(ClientFiles),
 }
@@ -287,7 +290,8 @@ impl Store {
         let shared_secret = own_key_pair.shared_secret(node_public).map_err(VaultError::Exchange)?;
 
         let iv = self.environment.random()?;
-        let pem = encrypt_private_key(pem.expose_secret(), &shared_secret, *iv).map_err(VaultError::Encrypt)?;
+        let pem =
+            encrypt_private_key(pem.expose_secret(), &shared_secret, *iv).map_err(VaultError::Encrypt)?;
         Ok(SealedKey { pem, ecdh_public: own_key_pair.public_hex() })
     }
 }

@@ -120,7 +120,9 @@ impl BrokerTrust {
                 )
                 .map(drop)
         });
-        verified.map_err(|error| refused.take().unwrap_or_else(|| explain_webpki_error(&error, leaf, intermediates, now)))
+        verified.map_err(|error| {
+            refused.take().unwrap_or_else(|| explain_webpki_error(&error, leaf, intermediates, now))
+        })
     }
 }
 

@@ -100,7 +100,11 @@ impl HttpClient {
 
         loop {
             self.wait_for_rate_limit(deadline).await?;
-            let response = self.build_request(method, url, headers, body.clone())?.send().await.map_err(request_error)?;
+            let response = self
+                .build_request(method, url, headers, body.clone())?
+                .send()
+                .await
+                .map_err(request_error)?;
 
             match self.rate_limit.retry_at(response.status(), response.headers(), repetitions) {
                 Some(at) if at <= deadline => sleep_until(at).await,
@@ -154,8 +158,10 @@ impl HttpClient {
     /// where possible.
     async fn read_body(&self, mut response: Response) -> Result<Zeroizing<Vec<u8>>, RequestError> {
         // Reserve the room at once, because a buffer that grows leaves an unwiped copy.
-        let capacity =
-            response.content_length().and_then(|length| usize::try_from(length).ok()).unwrap_or(DEFAULT_BODY_CAPACITY);
+        let capacity = response
+            .content_length()
+            .and_then(|length| usize::try_from(length).ok())
+            .unwrap_or(DEFAULT_BODY_CAPACITY);
         let mut body = Zeroizing::new(Vec::with_capacity(capacity.min(self.max_body)));
         while let Some(chunk) = response.chunk().await.map_err(request_error)? {
             if body.len() + chunk.len() > self.max_body {

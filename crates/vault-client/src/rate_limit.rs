@@ -112,7 +112,11 @@ mod tests {
             let limit = RateLimit::default();
             let retry_at = limit.retry_at(status.try_into().unwrap(), headers, repetitions);
 
-            assert_eq!((retry_at.is_some(), limit.paused_until().is_some()), (is_repeated, holds), "{status}");
+            assert_eq!(
+                (retry_at.is_some(), limit.paused_until().is_some()),
+                (is_repeated, holds),
+                "{status}"
+            );
         }
     }
 }

@@ -94,8 +94,8 @@ struct AppRole<'a> {
 impl VaultClient {
     /// Doesn't connect yet, but checks that the credential file can be read.
     pub fn new(access: VaultAccess) -> Result<Self, SetupError> {
-        let base =
-            api_base_url(&access.address).ok_or_else(|| SetupError::Address(without_credentials(&access.address)))?;
+        let base = api_base_url(&access.address)
+            .ok_or_else(|| SetupError::Address(without_credentials(&access.address)))?;
         if access.path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(SetupError::Mount(access.path));
         }
@@ -234,8 +234,9 @@ impl VaultClient {
     async fn refresh(&self, current: &TokenLease) -> Result<TokenLease, RequestError> {
         if current.may_be_renewable() {
             let url = self.api_url(&["auth", "token", "renew-self"]);
-            let response =
-                self.request(Method::Post, &url, Some(&current.token), Some(Bytes::from_static(b"{}"))).await?;
+            let response = self
+                .request(Method::Post, &url, Some(&current.token), Some(Bytes::from_static(b"{}")))
+                .await?;
 
             // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
             let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });

@@ -26,7 +26,8 @@ pub(super) fn check_ports(site: &mut Site, brokers: &str) -> Result<(), SiteErro
 
     for mesh_broker in addresses {
         let port = mesh_broker.port();
-        let on_same_port: Vec<_> = site.description.brokers.iter().filter(|other| other.port() == port).collect();
+        let on_same_port: Vec<_> =
+            site.description.brokers.iter().filter(|other| other.port() == port).collect();
         if on_same_port.iter().any(|other| other.host() == mesh_broker.host()) {
             let why = format!(
                 "--mesh: the Choria broker already uses port {port} on {}; choose another port",

@@ -24,7 +24,11 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     text.extend(directory_lines(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
     text.push("\nNext:".to_owned());
-    text.extend(chain_with_and(next_commands(args, site)).iter().map(|command| fold_for_stdout(&format!("  {command}"))));
+    text.extend(
+        chain_with_and(next_commands(args, site))
+            .iter()
+            .map(|command| fold_for_stdout(&format!("  {command}"))),
+    );
     text.join("\n") + "\n"
 }
 
@@ -32,7 +36,8 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
 fn directory_lines(args: &InitArgs, site: &Site) -> Vec<String> {
     let Site { description, files, dir, .. } = site;
 
-    let install_dir = description.brokers.first().map_or_default(|broker| description.broker_install_dir(dir, broker));
+    let install_dir =
+        description.brokers.first().map_or_default(|broker| description.broker_install_dir(dir, broker));
     let broker = match description.brokers.len() {
         _ if description.joined && files.has("broker/image.public") => {
             format!(

@@ -138,12 +138,22 @@ impl ValueMerge {
             return Some(merged);
         }
 
-        self.conflicts.push(describe_conflict(path, edited.map(flow_style).as_deref(), new.map(flow_style).as_deref()));
+        self.conflicts.push(describe_conflict(
+            path,
+            edited.map(flow_style).as_deref(),
+            new.map(flow_style).as_deref(),
+        ));
         self.winner.choose(edited, new).cloned()
     }
 
     /// Merges lists of maps in which items have changed in place. The operator may have added items and keys.
-    fn merge_lists_of_maps(&mut self, path: &str, base: &[Value], edited: &[Value], new: &[Value]) -> Option<Value> {
+    fn merge_lists_of_maps(
+        &mut self,
+        path: &str,
+        base: &[Value],
+        edited: &[Value],
+        new: &[Value],
+    ) -> Option<Value> {
         if base.len() != new.len() {
             return None;
         }
@@ -268,8 +278,12 @@ impl Editor<'_> {
         let line_range = self.line_range(key);
         let prefix = self.prefix(key);
 
-        let comments =
-            self.lines.get(line_range.clone()).unwrap_or_default().iter().filter_map(|line| trailing_comment(line));
+        let comments = self
+            .lines
+            .get(line_range.clone())
+            .unwrap_or_default()
+            .iter()
+            .filter_map(|line| trailing_comment(line));
         let mut lines: Vec<_> = comments.map(|comment| prefix.replace('-', " ") + comment).collect();
         if let Some(value) = value {
             lines.push(prefix + &entry(&key.text, value));

@@ -145,7 +145,8 @@ fn instance_shortfall(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
             goal.side
         ));
     }
-    key_shortfall(goal, &own.keys).map(|shortfall| format!("{shortfall}; install the current provisioner/ files"))
+    key_shortfall(goal, &own.keys)
+        .map(|shortfall| format!("{shortfall}; install the current provisioner/ files"))
 }
 
 /// The first way in which the keys of an instance or a server miss the goal.

@@ -83,7 +83,11 @@ impl Outcome {
 
     pub(crate) fn show_left_behind(&mut self, left: Vec<Behind>, rotation: &Rotation) {
         if !left.is_empty() {
-            self.say(format!("Skipped with --force:\n{}\n{}", lines_by_reason(&left, usize::MAX), consequence_of_skipping(rotation)));
+            self.say(format!(
+                "Skipped with --force:\n{}\n{}",
+                lines_by_reason(&left, usize::MAX),
+                consequence_of_skipping(rotation)
+            ));
         }
         self.left_behind = left;
     }

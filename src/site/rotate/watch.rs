@@ -59,7 +59,11 @@ impl PhaseWatch {
         // A fleet scan is costly, so it waits until nothing else is in the way.
         let may_end = observation.behind.is_empty() || self.is_forced;
         let would_drop_a_key = self.goal.servers_must_answer && self.goal.applies_to_servers && may_end;
-        if would_drop_a_key { self.compare_with_goal(ReportedKeys::collect_after_scan(&self.access)) } else { observation }
+        if would_drop_a_key {
+            self.compare_with_goal(ReportedKeys::collect_after_scan(&self.access))
+        } else {
+            observation
+        }
     }
 
     fn compare_with_goal(&self, reported: ReportedKeys) -> Observation {
@@ -123,8 +127,12 @@ impl PhaseWatch {
                 return observation;
             }
 
-            let progress =
-                format!("{} not updated yet, such as {}: {}\n", observation.behind.len(), first.name, first.why);
+            let progress = format!(
+                "{} not updated yet, such as {}: {}\n",
+                observation.behind.len(),
+                first.name,
+                first.why
+            );
             if progress != last_progress {
                 say(&progress);
                 last_progress = progress;

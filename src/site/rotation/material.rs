@@ -241,11 +241,8 @@ fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> 
         }
     }
 
-    let advice = if side == KeySide::New {
-        ". If the key is lost, run `quartermaster rotate rollback`"
-    } else {
-        ""
-    };
+    let advice =
+        if side == KeySide::New { ". If the key is lost, run `quartermaster rotate rollback`" } else { "" };
     Err(SiteError::Refused(format!(
         "the private key of the {side} root CA is missing: copy {file} back into \
          the site directory{advice}"

@@ -65,7 +65,8 @@ pub(super) fn check_pattern(pattern: Insertion<'_>) -> InsertionResult {
     }
 
     // A trusted value may be a whole pattern, or a whole alternative of one. `~` is from the operator `=~`.
-    let starts_at_boundary = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
+    let starts_at_boundary =
+        pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
     let ends_at_boundary = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
     if pattern.is_from_site() && starts_at_boundary && ends_at_boundary {
         return Ok(());

@@ -84,8 +84,8 @@ pub(super) struct HttpRows {
 }
 
 impl HttpRows {
-    /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to `tracked_files`, so
-    /// that the rules are read again when one of these files changes.
+    /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to
+    /// `tracked_files`, so that the rules are read again when one of these files changes.
     pub(super) fn open(
         keys: &LookupKeys,
         layout: TableLayout,
@@ -279,7 +279,8 @@ fn next_page(
 
     // Rows are missing if the total exceeds those received. If no row has arrived at all, the total is taken to count
     // all hosts of the inventory and not the matches, unless the page's own field `count` says that some rows match.
-    let lacks_rows = (row_count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > row_count);
+    let lacks_rows =
+        (row_count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > row_count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);
     }

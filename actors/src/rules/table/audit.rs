@@ -132,9 +132,10 @@ impl CellAudit {
     }
 
     pub(super) fn warnings(self, text: &str) -> impl Iterator<Item = TableError> {
-        let missing = self.columns.into_iter().filter(|(_, column)| !column.is_in_any_row).map(|(name, _)| {
-            TableError::new(1, format!("no row has `{name}`, which the rules read"), "check its spelling")
-        });
+        let missing =
+            self.columns.into_iter().filter(|(_, column)| !column.is_in_any_row).map(|(name, _)| {
+                TableError::new(1, format!("no row has `{name}`, which the rules read"), "check its spelling")
+            });
         let found =
             self.problems.into_iter().map(|((what, help), row)| TableError::new(row.line(text), what, help));
         missing.chain(found)

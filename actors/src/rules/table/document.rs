@@ -14,19 +14,24 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::provider::Value;
 
-use super::decoded::{DecodedCell, DecodedCells, CellCache, into_members};
+use super::decoded::{CellCache, DecodedCell, DecodedCells, into_members};
 use super::index::{EntryKind, RowDefect, Span};
 use super::json::{self, Member, Repeats};
 use super::page::{self, Page};
 use super::spreadsheet::is_host_name;
 use super::{KEY_COLUMNS, TableError, TableFormat, TableLayout, TableReader};
 
-const SHAPE_HELP: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
+const SHAPE_HELP: &str =
+    "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
 
 impl<'t> TableReader<'t> {
     /// Adds the rows of one top-level value. The text has `document_count` of these: several for JSON Lines or for
     /// pages that were appended to each other.
-    pub(super) fn add_document(&mut self, document: &'t str, document_count: usize) -> Result<(), TableError> {
+    pub(super) fn add_document(
+        &mut self,
+        document: &'t str,
+        document_count: usize,
+    ) -> Result<(), TableError> {
         let Some(object) = json::members(document) else { return self.add_rows(document) };
 
         // `found` is the path and the text of the rows within a page. The section `lookup` can rule out a page: with
@@ -181,7 +186,8 @@ impl<'t> TableReader<'t> {
             }
         }
 
-        let kind = if conflicting_keys.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
+        let kind =
+            if conflicting_keys.is_empty() { kind } else { EntryKind::Defect(RowDefect::RepeatedMember) };
         for key in conflicting_keys.iter().chain([&key]) {
             self.add(key, row, kind);
         }

@@ -237,7 +237,17 @@ impl Table {
         let TableReader { mut index, cell_cache, remarks, unparsed, page, row_count, last_row, .. } = reader;
         drop(cell_cache);
         index.finish();
-        Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unparsed, last_row, page, row_count })
+        Ok(Self {
+            text,
+            layout: layout.clone(),
+            decoder,
+            index,
+            remarks,
+            unparsed,
+            last_row,
+            page,
+            row_count,
+        })
     }
 
     /// The columns, if all rows have the same.
@@ -283,8 +293,8 @@ impl Table {
         Ok(Some(row))
     }
 
-    /// The last row of JSON, whatever its key. Like `whole_document`, this is for rules that read an API's page themselves,
-    /// and rely on its search to have found the server.
+    /// The last row of JSON, whatever its key. Like `whole_document`, this is for rules that read an API's page
+    /// themselves, and rely on its search to have found the server.
     pub(crate) fn last_row(&self) -> Option<Value> {
         document::row(self.last_row.within(&self.text), &self.layout).ok()
     }

@@ -19,7 +19,8 @@ const USUAL_LIST_NAMES: &str = "results result data items records rows entries o
 /// Those of [`USUAL_LIST_NAMES`] that the row of a server may have too.
 const AMBIGUOUS_LIST_NAMES: &str = "hosts devices nodes servers";
 /// Lists that the row of a server usually has.
-const SERVER_LIST_NAMES: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
+const SERVER_LIST_NAMES: &str =
+    "tags labels groups roles classes aliases collectives interfaces addresses disks";
 /// Names of the number of matches, the most exact first. Foreman's `total` counts all hosts.
 const TOTAL_NAMES: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
 /// Fields in which the total may be.
@@ -163,7 +164,8 @@ fn names_a_host(rows: &str) -> bool {
 impl Page {
     pub(super) fn new(object: &[Member<'_>], path: Vec<String>, rows: &str, layout: &TableLayout) -> Self {
         let text = |path: &str| json::scalar(json::at(object, path)?);
-        let next = NEXT_PAGE_PATHS.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
+        let next =
+            NEXT_PAGE_PATHS.into_iter().filter_map(text).find(|next| !matches!(&**next, "" | "false" | "0"));
 
         let is_structure = |name: &str| is_total(name) || path.first().is_some_and(|first| first == name);
         let is_read = object.iter().any(|(name, _)| layout.rules_read(name) && is_structure(name));
@@ -288,7 +290,8 @@ fn find_below<'t>(
 /// of its fields.
 fn looks_like_row(object: &[Member<'_>], list: &str, has_total: bool, layout: &TableLayout) -> bool {
     // A page and its rows may both have a `status`, but a server may also have a `status` and `devices`.
-    let may_be_own_list = !has_total && (!is_among(list, USUAL_LIST_NAMES) || is_among(list, AMBIGUOUS_LIST_NAMES));
+    let may_be_own_list =
+        !has_total && (!is_among(list, USUAL_LIST_NAMES) || is_among(list, AMBIGUOUS_LIST_NAMES));
     let is_cell = |name: &str| layout.rules_read(name) && (may_be_own_list || !is_envelope(name));
 
     let has_other_cell = object.iter().any(|(name, _)| name != list && is_cell(name));

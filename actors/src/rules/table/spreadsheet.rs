@@ -57,7 +57,8 @@ impl Spreadsheet {
             .ok_or_else(|| TableError::new(1, "the file is empty", NEEDS_HEADER))?;
         let key = key_column(&header, reader)?;
 
-        let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key_position: key };
+        let sheet =
+            Self { delimiter, header: header.cells().map(str::to_owned).collect(), key_position: key };
         // The rows above the header should be titles. If the wrong row was taken for the header, they are data, so the
         // servers that they name must not count as unknown.
         let titles =
@@ -152,7 +153,8 @@ impl Spreadsheet {
             }
             // If a row has too many or too few cells, its key may be wrong. A key after the first column may have moved
             // to another one, and a key such as `web1 paris` may have lost its delimiter.
-            let may_be_shifted = self.key_position > 0 || record.cell(self.key_position).contains(char::is_whitespace);
+            let may_be_shifted =
+                self.key_position > 0 || record.cell(self.key_position).contains(char::is_whitespace);
             if may_be_shifted && record.width() != self.header.len() {
                 reader.mark_unparsed(record.text);
             }
@@ -260,7 +262,8 @@ impl Spreadsheet {
             let cells: Vec<_> = line.split(char::from(self.delimiter)).map(str::trim).collect();
             let key = cells.get(self.key_position).copied().unwrap_or_default();
             // A single word only counts as a server's name if this row's own key has no domain either.
-            let is_short_name = || !record.cell(self.key_position).contains('.') && Identity::parse(key).is_ok();
+            let is_short_name =
+                || !record.cell(self.key_position).contains('.') && Identity::parse(key).is_ok();
             let has_all_cells = cells.len() == self.header.len();
             if (cells.len() > 1 && is_host_name(key))
                 || (has_all_cells && (is_host_name(key) || is_short_name()))

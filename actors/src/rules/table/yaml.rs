@@ -88,7 +88,9 @@ impl JsonWriter<'_> {
         let (start, is_typed) = (self.out.len(), is_typed(&event));
         match event.kind {
             EventKind::Scalar { text, .. } => {
-                if text.ends_with('\n') && self.end_if_trailing_blank == Some(event.place.offset + event.place.length) {
+                if text.ends_with('\n')
+                    && self.end_if_trailing_blank == Some(event.place.offset + event.place.length)
+                {
                     let what =
                         "the file ends with white space after this block, whose final line feed is ambiguous";
                     return Err(YamlError::new(what, event.place, "end the file with a line feed"));

@@ -52,7 +52,10 @@ impl PossibleIssuer {
 impl CaLimits {
     /// The limits of a CA on this machine. `chain` and `roots` are PEM.
     pub(in crate::vault) fn of_local(chain: &str, roots: &str, now: i64) -> Self {
-        Self { possible_issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)), ..Self::default() }
+        Self {
+            possible_issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)),
+            ..Self::default()
+        }
     }
 
     fn scopes(&self) -> impl Iterator<Item = &SignerScope> {
@@ -61,7 +64,8 @@ impl CaLimits {
 
     /// When the last usable CA expires, or the last of all if none is usable. Unix seconds.
     pub(super) fn expires(&self) -> Option<i64> {
-        let best = self.possible_issuers.iter().max_by_key(|issuer| (issuer.scope.is_ok(), issuer.expires))?;
+        let best =
+            self.possible_issuers.iter().max_by_key(|issuer| (issuer.scope.is_ok(), issuer.expires))?;
         Some(best.expires)
     }
 

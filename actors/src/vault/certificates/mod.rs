@@ -1,8 +1,8 @@
 //! Issues and logs the certificates of servers, with a CA on this machine or with HashiCorp Vault.
 //!
 //! `VaultHandle` calls [`Certifier`] on the signing threads, which must not wait for the network. So
-//! [`Certifier::begin_signing`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either way,
-//! a certificate is verified as the broker will verify it before a server gets it.
+//! [`Certifier::begin_signing`] only signs with a local CA; for Vault, it hands a client back to its async caller.
+//! Either way, a certificate is verified as the broker will verify it before a server gets it.
 //!
 //! "Vault", `VaultPki` and `RemoteCa` mean HashiCorp Vault. `VaultHandle`, `VaultSettings`, `VaultError` and
 //! `VaultEnvironment` (clock and random numbers) belong to our own vault actor.

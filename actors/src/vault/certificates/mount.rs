@@ -98,7 +98,11 @@ impl PkiMount {
             possible_issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
             digest_input.push_str(&chain);
         }
-        Ok(CaLimits { config_digest: short_digest(digest_input.as_bytes()), allowed_domains, possible_issuers })
+        Ok(CaLimits {
+            config_digest: short_digest(digest_input.as_bytes()),
+            allowed_domains,
+            possible_issuers,
+        })
     }
 
     /// The IDs of the mount's CAs that have a private key, and so can sign. Empty if they can't be listed, or are too

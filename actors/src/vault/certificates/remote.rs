@@ -316,7 +316,8 @@ impl RemoteCa {
     /// and the role's domains.
     fn trial_names(&self, limits: &CaLimits) -> Vec<Identity> {
         let patterns = &self.settings.names;
-        let of_role = limits.allowed_domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
+        let of_role =
+            limits.allowed_domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
         let texts = patterns.iter().cloned().chain(self.last_name_in_audit_log()).chain(of_role);
 
         let mut names = Vec::new();

@@ -134,7 +134,8 @@ impl TrialLog {
         }
 
         let Self { request_times, last_name, .. } = std::mem::take(self);
-        *self = Self { config_digest: Some((config_digest, now)), request_times, last_name, ..Self::default() };
+        *self =
+            Self { config_digest: Some((config_digest, now)), request_times, last_name, ..Self::default() };
     }
 
     /// Whether Vault has signed a usable certificate within `age`, and has had no outage since.
@@ -164,7 +165,8 @@ impl TrialLog {
             && self.request_times.front().is_some_and(|first| now < *first + REQUEST_WINDOW);
         let is_new_config = self.config_digest.is_some_and(|(_, since)| now < since + BURST_DURATION);
         // Whether another trial certificate may be added to those that Vault stores.
-        let may_sign = (is_new_config && self.signed_count < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
+        let may_sign =
+            (is_new_config && self.signed_count < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
 
         match self.results.get(name) {
             Some((at, result)) if now < *at + RESULT_LIFETIME => TrialPlan::Use(result.clone()),

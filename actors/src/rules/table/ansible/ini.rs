@@ -157,8 +157,9 @@ fn begins_with_range(line: &str) -> bool {
 
 /// Parses the `name=value` words after the host. `None` if a word has no `=` or a quote is not closed.
 pub(super) fn host_variables(line: &str) -> Option<Members> {
-    let assignment =
-        |word: &String| word.split_once('=').map(|(name, value)| (name.to_owned(), literal::parse_python(value)));
+    let assignment = |word: &String| {
+        word.split_once('=').map(|(name, value)| (name.to_owned(), literal::parse_python(value)))
+    };
     words(line)?.iter().skip(1).map(assignment).collect()
 }
 

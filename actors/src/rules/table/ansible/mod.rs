@@ -24,7 +24,7 @@ pub(super) use self::ini::has_sections;
 pub(super) use self::rows::HostRows;
 pub(super) use self::tree::{is_inventory, is_yaml, to_json};
 use self::variables::{Variables, variable_cell};
-use super::decoded::{DecodedCell, DecodedCells, CellCache};
+use super::decoded::{CellCache, DecodedCell, DecodedCells};
 use super::index::{EntryKind, RowDefect, Span, saturating_u32};
 use super::{Remark, TableError, TableLayout, TableReader};
 use crate::rules::reply::scalar_text;
@@ -126,7 +126,8 @@ impl AnsibleInventory {
     /// their variables, and `kind` has the group that lists them.
     fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reader: &mut TableReader<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
-        let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.hosts_from_ranges)) else {
+        let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.hosts_from_ranges))
+        else {
             // A server that the pattern may mean then gets an error, instead of counting as unknown.
             reader.unparsed.add_pattern(pattern, Span::of(row, reader.text));
             return reader.remark(row, INVALID_HOST);

@@ -21,7 +21,7 @@ use quartermaster_kit::text::escape_bounded;
 
 use super::variables::Variables;
 use super::{ALL, AnsibleInventory, Group, UNGROUPED};
-use crate::rules::table::decoded::{DecodedCell, DecodedCells, CellCache, into_members};
+use crate::rules::table::decoded::{CellCache, DecodedCell, DecodedCells, into_members};
 use crate::rules::table::document::add_lower_case;
 use crate::rules::table::index::{Entry, EntryKind};
 use crate::rules::table::{Table, TableError};
@@ -49,7 +49,13 @@ pub(in crate::rules::table) struct HostRows<'t> {
 impl<'t> HostRows<'t> {
     /// A builder for auditing many hosts. Its rows only need the variables that the rules refer to.
     pub(crate) fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
-        Self { inventory, table, includes_all_variables: false, inherited: HashMap::new(), cell_cache: CellCache::default() }
+        Self {
+            inventory,
+            table,
+            includes_all_variables: false,
+            inherited: HashMap::new(),
+            cell_cache: CellCache::default(),
+        }
     }
 
     /// The row of a server. `entries` are all places that list it, and `first` is the first of them.
@@ -59,7 +65,8 @@ impl<'t> HostRows<'t> {
         first: &Entry,
         entries: &[&Entry],
     ) -> Result<Value, TableError> {
-        let cells = Self { includes_all_variables: true, ..Self::for_audit(inventory, table) }.cells(first, entries)?;
+        let cells = Self { includes_all_variables: true, ..Self::for_audit(inventory, table) }
+            .cells(first, entries)?;
         Ok(into_members(cells).into())
     }
 
@@ -74,7 +81,8 @@ impl<'t> HostRows<'t> {
 
         // We neither render templates nor decrypt, so a rule that reads such a variable would get a wrong
         // value.
-        let unresolved = cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.rules_read(name));
+        let unresolved =
+            cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.rules_read(name));
         if let Some((name, _)) = unresolved {
             let what = format!("`{}` of this host is a template or encrypted", escape_bounded(name, 60));
             return Err(table.error(first, what, "use plain values for the variables that the rules read"));
@@ -119,14 +127,22 @@ impl<'t> HostRows<'t> {
             cells.insert("ansible_port".to_owned(), DecodedCell::plain((*port).into()));
         }
 
-        let must_decode = |name: &str| if includes_all_variables { table.layout.must_decode(name) } else { table.layout.rules_read(name) };
+        let must_decode = |name: &str| {
+            if includes_all_variables {
+                table.layout.must_decode(name)
+            } else {
+                table.layout.rules_read(name)
+            }
+        };
         for entry in entries {
             let failed = |defect| table.defect(entry, defect);
             if let Some(of_range) = inventory.ranges.get(&entry.row) {
                 self.add(cells, of_range.as_ref().map_err(|defect| failed(*defect))?);
             } else {
                 let text = entry.row.within(&table.text);
-                cells.extend(inventory.host_variables(text, must_decode, &mut self.cell_cache).map_err(failed)?);
+                cells.extend(
+                    inventory.host_variables(text, must_decode, &mut self.cell_cache).map_err(failed)?,
+                );
             }
         }
 

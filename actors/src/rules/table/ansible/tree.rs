@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::variables::variable_cell;
 use super::{ALL, AnsibleInventory, MAX_DEPTH, PRIORITY, ini, literal};
-use crate::rules::table::decoded::{DecodedCells, CellCache};
+use crate::rules::table::decoded::{CellCache, DecodedCells};
 use crate::rules::table::index::{EntryKind, RowDefect, Span};
 use crate::rules::table::json::{self, Member, Repeats};
 use crate::rules::table::{Remark, TableError, TableLayout, TableReader, invalid_json, yaml};
@@ -74,8 +74,8 @@ pub(super) fn variables<'t>(
     let members = json::members(text).ok_or(RowDefect::NotAMap)?;
     let mut cells = DecodedCells::new();
     for member in members.into_iter().filter(|(name, _)| must_decode(name)) {
-        let cell =
-            cell_cache.get_or_decode(&member, |text| json::value(text, Repeats::LastCounts).map(variable_cell))?;
+        let cell = cell_cache
+            .get_or_decode(&member, |text| json::value(text, Repeats::LastCounts).map(variable_cell))?;
         cells.insert(member.0.into_owned(), cell);
     }
     Ok(cells)
@@ -175,7 +175,8 @@ impl AnsibleInventory {
                     let layout = reader.layout;
                     // `ansible_group_priority` is always needed, because it affects which group's variables win.
                     let must_decode = |name: &str| name == PRIORITY || layout.must_decode(name);
-                    let cells = variables(value, must_decode, &mut reader.cell_cache).map_err(|_| invalid(reader))?;
+                    let cells =
+                        variables(value, must_decode, &mut reader.cell_cache).map_err(|_| invalid(reader))?;
                     for (name, cell) in cells {
                         self.set_variable(group, &name, cell, layout);
                     }

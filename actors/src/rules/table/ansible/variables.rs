@@ -20,12 +20,14 @@ pub(super) struct Variables {
 
 impl Variables {
     pub(super) fn of(cells: DecodedCells, layout: &TableLayout) -> Self {
-        let (read_by_rules, not_read_by_rules) = cells.into_iter().partition(|(name, _)| layout.rules_read(name));
+        let (read_by_rules, not_read_by_rules) =
+            cells.into_iter().partition(|(name, _)| layout.rules_read(name));
         Self { read_by_rules, not_read_by_rules }
     }
 
     pub(super) fn set(&mut self, name: String, cell: Arc<DecodedCell>, layout: &TableLayout) {
-        let cells = if layout.rules_read(&name) { &mut self.read_by_rules } else { &mut self.not_read_by_rules };
+        let cells =
+            if layout.rules_read(&name) { &mut self.read_by_rules } else { &mut self.not_read_by_rules };
         cells.insert(name, cell);
     }
 }

@@ -13,7 +13,7 @@ use quartermaster_common::config::{Fault, Faults, Severity};
 use super::variables::{Variables, is_encrypted};
 use super::{AnsibleInventory, tree};
 use crate::rules::TrackedFiles;
-use crate::rules::table::decoded::{DecodedCells, CellCache};
+use crate::rules::table::decoded::{CellCache, DecodedCells};
 use crate::rules::table::file::MAX_FILE;
 use crate::rules::table::index::{RowDefect, RowIndex};
 use crate::rules::table::{TableError, TableLayout};
@@ -43,7 +43,8 @@ impl AnsibleInventory {
         let files = list_directory(&inventory.with_file_name("group_vars"), faults, tracked_files);
         for group in self.groups.values_mut() {
             if let Some(path) = find_vars_path(&files, &group.name) {
-                group.from_vars_files = Variables::of(read_variables(path, 0, layout, faults, tracked_files), layout);
+                group.from_vars_files =
+                    Variables::of(read_variables(path, 0, layout, faults, tracked_files), layout);
             }
         }
 
@@ -58,7 +59,8 @@ impl AnsibleInventory {
             // An error in these files only fails their host, so it becomes a warning, and `None` marks the
             // host.
             let mut host_faults = Faults::default();
-            let variables = Variables::of(read_variables(path, 0, layout, &mut host_faults, tracked_files), layout);
+            let variables =
+                Variables::of(read_variables(path, 0, layout, &mut host_faults, tracked_files), layout);
             let is_valid = host_faults.may_start();
             self.from_vars_files.insert(host.to_owned(), is_valid.then_some(variables));
 
@@ -75,7 +77,11 @@ fn find_vars_path<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Optio
 }
 
 /// The entries of a directory by their names. A missing directory counts as empty.
-fn list_directory(directory: &Path, faults: &mut Faults, tracked_files: &mut TrackedFiles) -> BTreeMap<String, PathBuf> {
+fn list_directory(
+    directory: &Path,
+    faults: &mut Faults,
+    tracked_files: &mut TrackedFiles,
+) -> BTreeMap<String, PathBuf> {
     tracked_files.add(directory);
     let named = |entry: std::fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
 
