@@ -18,15 +18,15 @@ use quartermaster_mesh_proto::rollout::SignedText;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::broker::ACCOUNTS;
-use super::succession::NEXT;
-use super::{Intent, MAX_JWT_SECONDS, OwnBroker, prepare_service};
+use super::broker::NATS_ACCOUNTS;
+use super::succession::NEXT_KEY_FILE;
+use super::{Intent, MAX_JWT_SECONDS, OwnBroker, create_missing_stores};
 use crate::broker::auth::{Connections, connect, unverified_claims};
 use crate::broker::entries::{get_in_any_format, load, load_readable, save};
 use crate::broker::request::stream_config;
 use crate::broker::{BrokerConnection, BrokerError, Credentials};
 use crate::control::members::{
-    ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts,
+    ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, purge_member_entry, send_accounts,
 };
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
@@ -38,7 +38,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for the brokers of a cluster to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What may differ between the broker's JWT of an account and this directory's.
+/// The claims of an account's JWT that may differ between the broker and this directory.
 #[derive(Default, Deserialize)]
 struct AccountClaims {
     iat: i64,
@@ -65,7 +65,7 @@ impl OwnBroker {
                 }
                 Err(MeshError::CredentialsRefused { .. }) if !has_caught_up => {
                     has_caught_up = true;
-                    self.match_generations(intent).await?;
+                    self.sync_generation(intent).await?;
                 }
                 connected => break connected?,
             }
@@ -73,7 +73,7 @@ impl OwnBroker {
 
         let is_cluster = connections.mesh.client().server_info().cluster.is_some();
         loop {
-            match self.prepare_if_new(&connections).await {
+            match self.create_stores_if_missing(&connections).await {
                 Err(error) if is_cluster && error.is_transient() && began.elapsed() < ELECTION_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(500)).await;
                 }
@@ -82,10 +82,11 @@ impl OwnBroker {
         }
     }
 
-    /// Adopts the broker's generation of the service's keys, or sends ours if the broker's is older.
-    async fn match_generations(&mut self, intent: Intent) -> Result<(), MeshError> {
+    /// Adopts the broker's generation of the service's keys, or sends this directory's if the broker's is
+    /// older.
+    async fn sync_generation(&mut self, intent: Intent) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
-        let Some(generation) = self.generation_of(&self.newest_claims(&system).await?) else {
+        let Some(generation) = self.find_broker_generation(&self.newest_broker_claims(&system).await?) else {
             return match intent {
                 Intent::Change => send_accounts(&system, &self.access()).await,
                 Intent::Read => Err(MeshError::refused(
@@ -103,36 +104,36 @@ impl OwnBroker {
         Ok(())
     }
 
-    async fn prepare_if_new(&self, connections: &Connections) -> Result<(), MeshError> {
+    async fn create_stores_if_missing(&self, connections: &Connections) -> Result<(), MeshError> {
         if stream_config(&connections.mesh, MACHINES).await?.is_none() {
-            prepare_service(connections, self.settings.replicas).await?;
+            create_missing_stores(connections, self.settings.replicas).await?;
         }
         Ok(())
     }
 
     async fn connect_system(&self) -> Result<BrokerConnection, MeshError> {
         let key = SigningNkey::generate();
-        let jwt = self.user_of("system", &Account::System, key.public(), Value::Null);
+        let jwt = self.sign_user_jwt("system", &Account::System, key.public(), Value::Null);
         let credentials = Credentials::new(&key, jwt).trusting(self.ca.as_ref());
         Ok(connect(&self.servers, Account::System, credentials).await?)
     }
 
-    async fn newest_claims(&self, system: &BrokerConnection) -> Result<AccountClaims, MeshError> {
+    async fn newest_broker_claims(&self, system: &BrokerConnection) -> Result<AccountClaims, MeshError> {
         let jwts = account_jwts(system, &self.account_id("mesh")).await?;
         let claims = jwts.iter().map(|jwt| unverified_claims::<AccountClaims>(jwt));
         Ok(claims.max_by_key(|claims| claims.iat).unwrap_or_default())
     }
 
-    /// Finds the broker's generation by deriving the key of each, from ours upwards. Returns `None` if the
-    /// broker has an older one.
-    fn generation_of(&self, claims: &AccountClaims) -> Option<u32> {
+    /// Derives the key of each generation, from this directory's upwards. Returns `None` if the broker has an
+    /// older one.
+    fn find_broker_generation(&self, claims: &AccountClaims) -> Option<u32> {
         let is_trusted = |generation: &u32| {
-            let key = self.key(&format!("mesh {generation}")).public_as(KeyPairType::Account);
+            let key = self.derived_key(&format!("mesh {generation}")).public_as(KeyPairType::Account);
             claims.nats.signing_keys.contains(&key.into())
         };
 
-        let own = self.settings.access.generation;
-        (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(is_trusted)
+        let own_generation = self.settings.access.generation;
+        (own_generation..=own_generation.saturating_add(MAX_MISSED_GENERATIONS)).find(is_trusted)
     }
 
     /// The list of revoked keys as this directory knows it.
@@ -142,35 +143,36 @@ impl OwnBroker {
 
     fn access(&self) -> Access {
         let list = self.settings.access.clone();
-        let accounts = ACCOUNTS.map(|name| (name.to_owned(), self.account(name, list.updated.max(1))));
+        let accounts =
+            NATS_ACCOUNTS.map(|name| (name.to_owned(), self.account_jwt(name, list.updated.max(1))));
         Access {
             accounts: accounts.into(),
             // A broker ignores a JWT that it has. `serve` sends this one first, to make it check its
             // connections again.
-            earlier: Some(self.account("mesh", (list.updated - 1).max(1))),
+            earlier: Some(self.account_jwt("mesh", (list.updated - 1).max(1))),
             list,
         }
     }
 
-    /// Changes the list on the broker by compare-and-swap, together with what only this directory knows. The
-    /// brokers then close the connections that are no longer allowed. That works even if their stores are
-    /// full.
+    /// Changes the list on the broker by compare-and-swap, and merges in the revocations that only this
+    /// directory has. The brokers then close the connections that are no longer allowed. That works even if
+    /// their stores are full.
     pub(crate) async fn update(
         &mut self,
         state: &BrokerConnection,
         change: impl Fn(&mut AccessList),
     ) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
-        let sent = self.newest_claims(&system).await?;
+        let broker_claims = self.newest_broker_claims(&system).await?;
         // Just after the controller's key was replaced, the stored lists still have the former signature.
         let pins: Vec<_> = self.settings.former.into_iter().chain([self.controller.public()]).collect();
-        let own = self.settings.access.clone();
+        let own_list = self.settings.access.clone();
 
         // These machines got JWTs for a name while the broker had lost its real owner. Their keys are revoked
         // for as long as a JWT can last.
         let displaced: Vec<JoinRequest> = load_readable(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
         let until = now().seconds() + MAX_JWT_SECONDS;
-        let has_next_key = self.site.dir.join(NEXT).exists();
+        let has_next_key = self.site.dir.join(NEXT_KEY_FILE).exists();
 
         // A failure to store the list is only returned after the brokers have received the accounts.
         let saved = loop {
@@ -180,8 +182,8 @@ impl OwnBroker {
             let stored = signed.as_ref().and_then(|signed| Access::open(signed, &pins));
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
 
-            // Accounts that a retired key signs would keep the brokers from starting with the new one. Only
-            // the directory that is replacing the key, and so has the file `NEXT`, may go on.
+            // Account JWTs that a retired key signs would keep the brokers from starting with the new key.
+            // Only the directory that is replacing the key may go on.
             let is_retired =
                 stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()));
             if is_retired && !has_next_key {
@@ -192,20 +194,20 @@ impl OwnBroker {
             }
 
             let list = &mut self.settings.access;
-            list.clone_from(&own);
+            list.clone_from(&own_list);
             for other in stored.iter().chain(&unmerged) {
                 list.merge(&other.list);
             }
 
-            // Earlier releases kept revocations only in the JWT. So if the broker's JWT (`sent`) is newer
-            // than the stored list, its revocations are added.
-            if sent.iat > stored.as_ref().map_or(0, |stored| stored.list.updated) {
-                for (key, until) in &sent.nats.revocations {
+            // Earlier releases kept revocations only in the JWT. So if the broker's JWT is newer than the
+            // stored list, its revocations are added.
+            if broker_claims.iat > stored.as_ref().map_or(0, |stored| stored.list.updated) {
+                for (key, until) in &broker_claims.nats.revocations {
                     list.revoke(*key, *until);
                 }
-                list.updated = list.updated.max(sent.iat);
+                list.updated = list.updated.max(broker_claims.iat);
             }
-            // Without proof that they own these keys, they could have somebody else's revoked.
+            // A machine that has not proved that it owns its keys could have another machine's keys revoked.
             for request in displaced.iter().filter(|request| request.has_its_keys()) {
                 list.revoke(request.keys.client, until);
                 list.revoke(request.keys.engine, until);
@@ -226,10 +228,10 @@ impl OwnBroker {
             }
 
             for merged in unmerged {
-                erase(state, &format!("{UNMERGED}.{}", merged.list.updated)).await?;
+                purge_member_entry(state, &format!("{UNMERGED}.{}", merged.list.updated)).await?;
             }
             for request in &displaced {
-                erase(state, &format!("{DISPLACED}.{}", request.keys.client)).await?;
+                purge_member_entry(state, &format!("{DISPLACED}.{}", request.keys.client)).await?;
             }
             break Ok(());
         };
@@ -238,7 +240,7 @@ impl OwnBroker {
         let access = self.access();
         send_accounts(&system, &access).await?;
         // The `state` connection has a JWT of the old generation, which the brokers now refuse.
-        if own.generation != access.list.generation {
+        if own_list.generation != access.list.generation {
             self.write_files()?;
             return saved;
         }
@@ -262,22 +264,22 @@ async fn stored_list(
     })
 }
 
-/// Another operator may have sent a newer list just before ours, which was updated at `sent`. This sends the
-/// stored list until there is no newer one.
+/// Another operator may have sent a newer list just before this command did, so the stored list is sent until
+/// there is no newer one.
 async fn send_newer_lists(
     system: &BrokerConnection,
     state: &BrokerConnection,
     pins: &[PublicNkey],
-    mut sent: i64,
+    mut sent_list_time: i64,
 ) -> Result<(), MeshError> {
     loop {
         let (signed, _) = load::<SignedText>(state, MEMBERS, ACCESS).await?;
         let Some(stored) = signed.and_then(|signed| Access::open(&signed, pins)) else { return Ok(()) };
-        if stored.list.updated <= sent {
+        if stored.list.updated <= sent_list_time {
             return Ok(());
         }
 
         send_accounts(system, &stored).await?;
-        sent = stored.list.updated;
+        sent_list_time = stored.list.updated;
     }
 }

@@ -41,15 +41,15 @@ pub struct NewAssignment {
 }
 
 impl NewAssignment {
-    /// Gives the Jinja files that don't name their rules those of the `current` plans. Returns a warning for
-    /// each file that names others.
+    /// Jinja files that don't name their rules keep those of the `current` plans. Returns a warning for each
+    /// file whose rules change.
     pub(crate) fn keep_jinja_rules(&mut self, current: &DeclaredState) -> Result<Vec<String>, MeshError> {
         let Some(file) = &mut self.file else { return Ok(Vec::new()) };
         let stored = StoredPlans::of(current, &self.module);
         let machines = current.machines(&self.node);
 
         *file = stored.resolve(file, &self.node, &machines, JinjaRules::Ansible)?;
-        Ok(stored.switches(file, &self.node, &machines))
+        Ok(stored.rule_change_warnings(file, &self.node, &machines))
     }
 }
 
@@ -64,7 +64,7 @@ pub struct AssignResult {
     /// Paths that another module of the node writes too, each with the name of that module.
     pub shared: Vec<(String, String)>,
     /// A message for each provider that is not assigned yet.
-    pub unserved: Vec<String>,
+    pub missing_providers: Vec<String>,
     /// Probable mistakes in the templates.
     pub warnings: Vec<String>,
 }
@@ -78,36 +78,47 @@ pub struct AssignResult {
 pub async fn assign(
     connection: &BrokerConnection,
     signer: &SigningNkey,
-    order: &NewAssignment,
+    new_assignment: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
-    assign_with(connection, signer, order, Removal::Undecided).await
+    assign_with(connection, signer, new_assignment, Removal::Undecided).await
 }
 
 /// Like [`assign`], with a choice for the files that leave the module.
 pub(crate) async fn assign_with(
     connection: &BrokerConnection,
     signer: &SigningNkey,
-    order: &NewAssignment,
+    new_assignment: &NewAssignment,
     removal: Removal,
 ) -> Result<AssignResult, MeshError> {
-    let mut order = order.clone();
-    if order.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
-        let current = assigned_plans(connection, &order).await?;
-        order.keep_jinja_rules(&current)?;
+    let mut new_assignment = new_assignment.clone();
+    if new_assignment.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
+        let current = assigned_plans(connection, &new_assignment).await?;
+        new_assignment.keep_jinja_rules(&current)?;
     }
 
-    let (value, checked) = check_assignment(connection, signer, &order).await?;
-    let own = key::module_key(&order.node, &order.module)?;
+    let (value, checked) = check_assignment(connection, signer, &new_assignment).await?;
+    let entry_key = key::module_key(&new_assignment.node, &new_assignment.module)?;
     let value = String::from_utf8_lossy(&value).into_owned();
 
-    let entries = read_entries(connection, key::ASSIGNMENTS, &own).await?;
+    let entries = read_entries(connection, key::ASSIGNMENTS, &entry_key).await?;
     let old = stored_plan(&entries);
     let new = read_plan(&value);
-    check_reported_support(connection, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal)
-        .await?;
+    check_reported_support(
+        connection,
+        &new_assignment.node,
+        &new_assignment.module,
+        [old.as_ref(), new.as_ref()],
+        removal,
+    )
+    .await?;
 
-    let entry =
-        signed_entry(&own, Some(value), signer, checked.serial, transition(&entries, new.as_ref(), removal));
+    let entry = signed_entry(
+        &entry_key,
+        Some(value),
+        signer,
+        checked.serial,
+        transition(&entries, new.as_ref(), removal),
+    );
     Ok(AssignResult { revision: entry.write(connection, Some(checked.revision)).await?, ..checked })
 }
 
@@ -127,16 +138,16 @@ fn transition(stored: &[BucketEntry], new: Option<&Plan>, removal: Removal) -> T
 
 /// An assignment or its removal, with the transition as a header.
 fn signed_entry(
-    own: &str,
+    entry_key: &str,
     value: Option<String>,
     signer: &SigningNkey,
     serial: u64,
     transition: Transition,
 ) -> EntryWrite {
-    let subject = key::kv_subject(key::ASSIGNMENTS, own);
+    let subject = key::kv_subject(key::ASSIGNMENTS, entry_key);
     let cause = transition.cause;
 
-    let mut entry = EntryWrite::new(key::ASSIGNMENTS, own, value, Some((signer, serial)));
+    let mut entry = EntryWrite::new(key::ASSIGNMENTS, entry_key, value, Some((signer, serial)));
     entry.transition = transition.header(signer.expose(), serial, &subject);
     // The signature is for another subject, so that earlier releases, which would delete the files, refuse it.
     if cause == ChangeCause::Restore && entry.value.is_none() {
@@ -149,23 +160,28 @@ fn signed_entry(
 /// node's own, or else those of all nodes.
 pub(crate) async fn assigned_plans(
     connection: &BrokerConnection,
-    order: &NewAssignment,
+    new_assignment: &NewAssignment,
 ) -> Result<DeclaredState, MeshError> {
-    check_names(&order.node, &order.module)?;
+    check_names(&new_assignment.node, &new_assignment.module)?;
     let mut declared = DeclaredState::default();
-    let has_jinja =
-        order.file.iter().flat_map(|file| &file.contents.files).find_map(FilePlan::jinja_rules).is_some();
+    let has_jinja = new_assignment
+        .file
+        .iter()
+        .flat_map(|file| &file.contents.files)
+        .find_map(FilePlan::jinja_rules)
+        .is_some();
     if !has_jinja {
         return Ok(declared);
     }
 
-    let own = key::module_key(&order.node, &order.module)?;
-    let mut rows = read_entries(connection, key::ASSIGNMENTS, &own).await?;
+    let entry_key = key::module_key(&new_assignment.node, &new_assignment.module)?;
+    let mut rows = read_entries(connection, key::ASSIGNMENTS, &entry_key).await?;
     if rows.iter().all(|row| row.value.is_none()) {
-        rows = read_entries(connection, key::ASSIGNMENTS, &format!("*.{}", esc(&order.module))).await?;
+        rows =
+            read_entries(connection, key::ASSIGNMENTS, &format!("*.{}", esc(&new_assignment.module))).await?;
     }
 
-    let setting = ModuleSetting::new(&order.module, PLAN);
+    let setting = ModuleSetting::new(&new_assignment.module, PLAN);
     for row in rows {
         if let (Some([node, _]), Some(text)) = (key::parts(&row.key), row.value) {
             declared.set(&setting, &node, Some(&String::from_utf8_lossy(&text)));
@@ -179,16 +195,16 @@ pub(crate) async fn assigned_plans(
 pub(crate) async fn check_assignment(
     connection: &BrokerConnection,
     signer: &SigningNkey,
-    order: &NewAssignment,
+    new_assignment: &NewAssignment,
 ) -> Result<(Vec<u8>, AssignResult), MeshError> {
-    let node = order.node.as_str();
-    let module = order.module.as_str();
+    let node = new_assignment.node.as_str();
+    let module = new_assignment.module.as_str();
     check_names(node, module)?;
-    let own = key::module_key(node, module)?;
+    let entry_key = key::module_key(node, module)?;
 
-    let (plan, warnings) = match &order.file {
+    let (plan, warnings) = match &new_assignment.file {
         Some(file) => {
-            let (plan, warnings) = checked_plan(connection, order, file).await?;
+            let (plan, warnings) = checked_plan(connection, new_assignment, file).await?;
             (Some(plan), warnings)
         }
         None => (None, Vec::new()),
@@ -200,43 +216,43 @@ pub(crate) async fn check_assignment(
 
     let mut revision = 0;
     let mut last_serial = 0;
-    let mut others = Vec::new();
+    let mut other_assignments = Vec::new();
     for row in read_entries(connection, key::ASSIGNMENTS, &keys).await? {
-        let read = row.value.as_deref().and_then(|value| read_assignment(&row.key, value).ok());
-        if row.key == own {
+        let parsed = row.value.as_deref().and_then(|value| read_assignment(&row.key, value).ok());
+        if row.key == entry_key {
             revision = row.revision;
             last_serial = row.serial(&signer.public()).unwrap_or_default();
-        } else if let Some((other, _)) = read {
-            others.push(other);
+        } else if let Some((other, _)) = parsed {
+            other_assignments.push(other);
         }
     }
 
     let mut shared = Vec::new();
-    let mut unserved = Vec::new();
+    let mut missing_providers = Vec::new();
     if let Some(plan) = &plan {
-        for other in others.iter().filter(|other| other.node == node) {
+        for other in other_assignments.iter().filter(|other| other.node == node) {
             shared.extend(shared_paths(plan, other).into_iter().map(|path| (path, other.module.clone())));
         }
 
-        let providers = providers(plan, &others);
-        if let Some(file) = order.file.as_ref().filter(|_| !providers.wrong.is_empty()) {
+        let providers = provider_faults(plan, &other_assignments);
+        if let Some(file) = new_assignment.file.as_ref().filter(|_| !providers.wrong.is_empty()) {
             return Err(MeshError::Refused(
                 providers.wrong.iter().map(|fault| file.source.describe(fault)).collect(),
             ));
         }
-        unserved = providers.missing;
+        missing_providers = providers.missing;
     }
 
     let digest = plan.as_ref().map(|plan| plan.templates.digest);
     let is_provider = plan.as_ref().is_some_and(|plan| !plan.contents.provides.is_empty());
     let serial = serial_after(last_serial);
-    let validators = order.file.as_ref().map_or_default(|file| file.validators.clone());
+    let validators = new_assignment.file.as_ref().map_or_default(|file| file.validators.clone());
     let value = encode_assignment(node, module, plan, &validators)?;
 
     if is_provider {
         create_provider_bucket(connection, module).await?;
     }
-    Ok((value, AssignResult { revision, serial, digest, shared, unserved, warnings }))
+    Ok((value, AssignResult { revision, serial, digest, shared, missing_providers, warnings }))
 }
 
 /// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle
@@ -248,8 +264,8 @@ pub async fn assign_unchecked(
     module: &str,
     value: Vec<u8>,
 ) -> Result<u64, MeshError> {
-    let own = key::module_key(node, module)?;
-    Ok(put(connection, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await?)
+    let entry_key = key::module_key(node, module)?;
+    Ok(put(connection, key::ASSIGNMENTS, &entry_key, value, Some((signer, serial_after(0))), None).await?)
 }
 
 /// Removes a module from a node with a signed removal. Returns the revision of the removal, or `None` if the
@@ -264,7 +280,7 @@ pub async fn unassign(
     remove_assignment(connection, signer, node, module, Removal::Undecided).await
 }
 
-/// Like [`unassign`].
+/// Like [`unassign`], with a choice for the files that leave the module.
 pub(crate) async fn remove_assignment(
     connection: &BrokerConnection,
     signer: &SigningNkey,
@@ -273,9 +289,9 @@ pub(crate) async fn remove_assignment(
     removal: Removal,
 ) -> Result<Option<u64>, MeshError> {
     check_names(node, module)?;
-    let own = key::module_key(node, module)?;
+    let entry_key = key::module_key(node, module)?;
 
-    let entries = read_entries(connection, key::ASSIGNMENTS, &own).await?;
+    let entries = read_entries(connection, key::ASSIGNMENTS, &entry_key).await?;
     let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
     let is_assigned = entries.iter().any(|row| row.value.is_some());
     // The files of an earlier removal may wait for this choice.
@@ -289,7 +305,7 @@ pub(crate) async fn remove_assignment(
 
     check_reported_support(connection, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
     Ok(Some(
-        signed_entry(&own, None, signer, serial, transition(&entries, None, removal))
+        signed_entry(&entry_key, None, signer, serial, transition(&entries, None, removal))
             .write(connection, None)
             .await?,
     ))
@@ -298,10 +314,10 @@ pub(crate) async fn remove_assignment(
 /// Fetches the templates and checks the module against them. Returns its plan and the warnings.
 async fn checked_plan(
     connection: &BrokerConnection,
-    order: &NewAssignment,
+    new_assignment: &NewAssignment,
     file: &ModuleFile,
 ) -> Result<(Plan, Vec<String>), MeshError> {
-    let Some(reference) = order.reference.clone().or_else(|| file.reference.clone()) else {
+    let Some(reference) = new_assignment.reference.clone().or_else(|| file.reference.clone()) else {
         let fault =
             FieldError::new("templates.reference", "is missing: add it to the file, or use --templates");
         return Err(MeshError::refused(file.source.describe(&fault)));
@@ -313,7 +329,7 @@ async fn checked_plan(
 
     let digest = Digest::of(&bytes);
     // The digest in the file belongs to the file's own reference, not to one that overrides it.
-    if order.reference.is_none()
+    if new_assignment.reference.is_none()
         && let Some(declared) = file.digest.filter(|declared| *declared != digest)
     {
         let what = format!("is {declared}, but {reference} has the digest {digest}");
@@ -321,13 +337,13 @@ async fn checked_plan(
     }
 
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
-    let plan = plan_for(file, &order.placement, reference, digest);
-    let faults = assignment_faults(&order.node, &order.module, &file.source, &plan, &templates);
+    let plan = plan_for(file, &new_assignment.placement, reference, digest);
+    let faults =
+        assignment_faults(&new_assignment.node, &new_assignment.module, &file.source, &plan, &templates);
     let warnings = [merge_warnings(&file.contents), plan_warnings(&plan, &templates)].concat();
     if faults.is_empty() { Ok((plan, warnings)) } else { Err(MeshError::Refused(faults)) }
 }
 
-/// Checks the names of a node and a module.
 pub(crate) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
     for (what, name) in [("the machine's name", node), ("the module's name", module)] {
         if !is_name(name) {
@@ -360,9 +376,9 @@ pub(crate) fn encode_assignment(
 /// Returns the paths that another plan on the same node writes too. The engine lets only one module write a
 /// path.
 pub(super) fn shared_paths(plan: &Plan, other: &Assignment) -> Vec<String> {
-    let Some(others) = other.plan() else { return Vec::new() };
-    let taken = paths(others);
-    paths(plan).into_iter().filter(|path| taken.contains(path)).map(str::to_owned).collect()
+    let Some(other_plan) = other.plan() else { return Vec::new() };
+    let other_paths = paths(other_plan);
+    paths(plan).into_iter().filter(|path| other_paths.contains(path)).map(str::to_owned).collect()
 }
 
 /// Returns every path that a plan writes.
@@ -380,26 +396,26 @@ pub(super) struct ProviderFaults {
 }
 
 /// Checks all providers of a plan. A provider without a valid plan may provide anything.
-pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
+pub(super) fn provider_faults(plan: &Plan, other_assignments: &[Assignment]) -> ProviderFaults {
     let mut found = ProviderFaults::default();
     for (at, entry) in plan.contents.provisions.iter().enumerate() {
         let is_provider = |other: &&Assignment| {
             other.module == entry.provider && entry.at.as_ref().is_none_or(|node| *node == other.node)
         };
-        let place = format!("provisions[{at}]");
+        let field = format!("provisions[{at}]");
         let provider = &entry.provider;
 
-        let mut assigned = others.iter().filter(is_provider).peekable();
+        let mut assigned = other_assignments.iter().filter(is_provider).peekable();
         if assigned.peek().is_none() {
             let machine = match &entry.at {
                 Some(at) => format!("{at} does not have"),
                 None => "no machine has".to_owned(),
             };
-            let known = others
+            let known = other_assignments
                 .iter()
                 .filter(|other| other.plan().is_some_and(|plan| !plan.contents.provides.is_empty()));
-            let like = hint(near(provider, known.map(|other| other.module.as_str())));
-            found.missing.push(format!("{place}.provider: {machine} the module `{provider}`{like}"));
+            let suggestion = hint(near(provider, known.map(|other| other.module.as_str())));
+            found.missing.push(format!("{field}.provider: {machine} the module `{provider}`{suggestion}"));
             continue;
         }
 
@@ -407,10 +423,10 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
         let offered = plans.into_iter().flat_map(|plan| &plan.contents.provides).map(String::as_str);
         let offered: Vec<&str> = offered.collect();
         if !offered.contains(&entry.provision.as_str()) {
-            let like = hint(near(&entry.provision, offered));
+            let suggestion = hint(near(&entry.provision, offered));
             let wanted = &entry.provision;
-            let what = format!("`{provider}` does not provide `{wanted}`{like}");
-            found.wrong.push(FieldError::new(format!("{place}.provision"), what));
+            let what = format!("`{provider}` does not provide `{wanted}`{suggestion}");
+            found.wrong.push(FieldError::new(format!("{field}.provision"), what));
         }
     }
     found
@@ -513,14 +529,14 @@ mod tests {
     }
 
     fn check(entry: &str, wrong: &[&str], missing: &[&str]) {
-        let others = [
+        let other_assignments = [
             assignment("db1.db", r#""provides":["sql"]"#),
             assignment("db1.bare", ""),
             assignment("web2.app", r#""provisions":[]"#),
         ];
         let text = format!(r#""provisions":[{{"credential":"none",{entry}}}]"#);
         let consumer = assignment("web1.web", &text);
-        let found = providers(consumer.plan().unwrap(), &others);
+        let found = provider_faults(consumer.plan().unwrap(), &other_assignments);
         let messages: Vec<_> = found.wrong.iter().map(ToString::to_string).collect();
         assert_eq!((messages.as_slice(), found.missing.as_slice()), (&owned(wrong)[..], &owned(missing)[..]));
     }

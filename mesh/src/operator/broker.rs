@@ -3,12 +3,11 @@
 //!
 //! It has two NATS accounts besides the system's: one for machines and everything they read, and one for
 //! groups, members and rollouts. They are separate because any user can make the broker write into its
-//! account's buckets, by naming them as reply subject. Machines get their JWTs from scoped signing keys,
-//! whose permissions the account fixes. These keys change with each epoch, and those of `serve` with each
-//! generation. The broker accepts the last two epochs, but only the current generation.
+//! account's buckets, by naming them as reply subject.
 //!
-//! A new epoch makes old revocations unnecessary. A machine's role is that of its engine, of its client, or
-//! of a client that may read all assignments (`Provider`).
+//! Machines get their JWTs from scoped signing keys, whose permissions the account fixes. These keys change
+//! with each *epoch*, which makes old revocations unnecessary, and those of `serve` with each *generation*.
+//! The broker accepts the last two epochs, but only the current generation.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -38,11 +37,9 @@ use crate::signer::SigningNkey;
 
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of
 /// an account, so the one in its configuration doesn't replace a later one.
-pub(super) const LONG_AGO: i64 = 1;
-/// Limits for each connection of a machine.
-const MAX_SUBSCRIPTIONS: i64 = 64;
-/// Largest request to join, in bytes.
-const MAX_JOIN: i64 = 32 * 1024;
+pub(super) const FIXED_ISSUE_TIME: i64 = 1;
+const MAX_SUBSCRIPTIONS_PER_MACHINE_CONNECTION: i64 = 64;
+const MAX_JOIN_REQUEST_BYTES: i64 = 32 * 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerSettings {
@@ -52,11 +49,11 @@ pub struct BrokerSettings {
     /// original.
     #[serde(flatten)]
     pub access: AccessList,
-    /// The public keys of the accounts by their names, once the controller's key is no longer the one that
-    /// they come from.
+    /// The public keys of the accounts, by name. Set once the controller's key was replaced, because they
+    /// were derived from the old one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) accounts: Option<BTreeMap<String, String>>,
-    /// The controller's last key, until everything that it has signed is signed again.
+    /// The controller's previous key, until everything that it has signed is signed again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) former: Option<PublicNkey>,
 }
@@ -102,15 +99,15 @@ impl MachineRole {
         }
 
         let key = self.key(signer, epoch).public_as(KeyPairType::Account);
-        let template = merged(permissions(&grant), json!({"subs": MAX_SUBSCRIPTIONS}));
+        let template =
+            with_fields(permissions(&grant), json!({"subs": MAX_SUBSCRIPTIONS_PER_MACHINE_CONNECTION}));
         json!({"kind": "user_scope", "key": key, "role": self.name(), "template": template})
     }
 }
 
-/// Adds the members of `more` to a JSON object.
-fn merged(mut object: Value, more: Value) -> Value {
-    if let (Value::Object(members), Value::Object(more)) = (&mut object, more) {
-        members.extend(more);
+fn with_fields(mut object: Value, more_fields: Value) -> Value {
+    if let (Value::Object(fields), Value::Object(more_fields)) = (&mut object, more_fields) {
+        fields.extend(more_fields);
     }
     object
 }
@@ -124,24 +121,24 @@ fn permissions(Grant { publish, subscribe }: &Grant) -> Value {
 
 pub(super) fn jwt(issuer: &SigningNkey, kind: KeyPairType, claims: Value) -> String {
     let id = Digest::of(&encode(&claims)).hex();
-    let claims = merged(claims, json!({"iss": issuer.public_as(kind), "jti": id}));
+    let claims = with_fields(claims, json!({"iss": issuer.public_as(kind), "jti": id}));
 
     let header = URL_SAFE_NO_PAD.encode(r#"{"typ":"JWT","alg":"ed25519-nkey"}"#);
     let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(encode(&claims)));
     format!("{text}.{}", URL_SAFE_NO_PAD.encode(issuer.sign_bytes(text.as_bytes())))
 }
 
-/// Signs a JWT that never expires.
-fn user(issuer: &SigningNkey, account: &Account, key: PublicNkey, more: Value) -> String {
-    let nats = merged(merged(permissions(&account.grant()), json!({"type": "user", "version": 2})), more);
-    let claims = json!({"name": account.name(), "sub": key, "iat": LONG_AGO, "nats": nats});
+fn permanent_user_jwt(issuer: &SigningNkey, account: &Account, key: PublicNkey, more: Value) -> String {
+    let nats =
+        with_fields(with_fields(permissions(&account.grant()), json!({"type": "user", "version": 2})), more);
+    let claims = json!({"name": account.name(), "sub": key, "iat": FIXED_ISSUE_TIME, "nats": nats});
     jwt(issuer, KeyPairType::Account, claims)
 }
 
-/// The names of the accounts.
-pub(super) const ACCOUNTS: [&str; 3] = ["system", "mesh", "state"];
+pub(super) const NATS_ACCOUNTS: [&str; 3] = ["system", "mesh", "state"];
 
-/// The keys of the broker's operator and accounts. All are derived from the controller's key.
+/// The site directory of a mesh with its own broker, with its settings and the controller's key. The keys of
+/// the broker's operator and accounts are all derived from that key.
 #[derive(Clone)]
 pub struct OwnBroker {
     pub site: Site,
@@ -162,36 +159,41 @@ impl OwnBroker {
         Ok(Some(Self { site: site.clone(), controller: site.signer()?, servers, ca, settings }))
     }
 
-    pub(super) fn key(&self, name: &str) -> SigningNkey {
+    pub(super) fn derived_key(&self, name: &str) -> SigningNkey {
         self.controller.derive(name)
     }
 
-    /// A key that changes with the generation.
-    fn service_key(&self, name: &str) -> SigningNkey {
-        self.key(&format!("{name} {}", self.settings.access.generation))
+    fn generation_key(&self, name: &str) -> SigningNkey {
+        self.derived_key(&format!("{name} {}", self.settings.access.generation))
     }
 
     pub(super) fn account_id(&self, name: &str) -> String {
-        let kept = self.settings.accounts.as_ref().and_then(|accounts| accounts.get(name));
-        kept.cloned().unwrap_or_else(|| self.key(name).public_as(KeyPairType::Account))
+        let stored_id = self.settings.accounts.as_ref().and_then(|accounts| accounts.get(name));
+        stored_id.cloned().unwrap_or_else(|| self.derived_key(name).public_as(KeyPairType::Account))
     }
 
     /// Signs a JWT that never expires, for the user `account` in the NATS account `name`. After the
     /// controller's key was replaced, the broker no longer trusts the accounts' own keys, so a signing key
     /// that is derived from the new one takes their place.
-    pub(super) fn user_of(&self, name: &str, account: &Account, key: PublicNkey, more: Value) -> String {
+    pub(super) fn sign_user_jwt(
+        &self,
+        name: &str,
+        account: &Account,
+        key: PublicNkey,
+        more: Value,
+    ) -> String {
         if self.settings.accounts.is_none() {
-            return user(&self.key(name), account, key, more);
+            return permanent_user_jwt(&self.derived_key(name), account, key, more);
         }
 
-        let more = merged(json!({"issuer_account": self.account_id(name)}), more);
-        user(&self.key(&format!("users of {name}")), account, key, more)
+        let more = with_fields(json!({"issuer_account": self.account_id(name)}), more);
+        permanent_user_jwt(&self.derived_key(&format!("users of {name}")), account, key, more)
     }
 
     /// What a machine needs to join, with a JWT that all share and that only allows requests for JWTs.
     pub fn address(&self) -> MeshAddress {
-        let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
-        let join_jwt = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
+        let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN_REQUEST_BYTES});
+        let join_jwt = self.sign_user_jwt("mesh", &Account::Join, self.derived_key("join").public(), limits);
         MeshAddress {
             servers: self.servers.clone(),
             pin: self.controller.public(),
@@ -203,10 +205,10 @@ impl OwnBroker {
     /// The settings of `serve`. Its private keys are the current generation's, and never the controller's, so
     /// a new generation makes a stolen copy useless.
     pub fn service(&self) -> ServeSettings {
-        let key = self.service_key("service");
+        let key = self.generation_key("service");
         let jwt = |name, account| {
             let issuer = json!({"issuer_account": self.account_id(name)});
-            user(&self.service_key(name), &account, key.public(), issuer)
+            permanent_user_jwt(&self.generation_key(name), &account, key.public(), issuer)
         };
 
         ServeSettings {
@@ -215,18 +217,18 @@ impl OwnBroker {
             trust: self.settings.trust.clone(),
             replicas: self.settings.replicas,
             account: self.account_id("mesh"),
-            signer: self.service_key("scopes"),
+            signer: self.generation_key("scopes"),
             mesh_jwt: jwt("mesh", Account::Service),
             state_jwt: jwt("state", Account::State),
             // Not signed with a key of the generation, which a restored broker may not know.
-            system_jwt: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
+            system_jwt: Some(self.sign_user_jwt("system", &Account::System, key.public(), Value::Null)),
             key,
             broker_ca: self.ca.clone(),
         }
     }
 
     /// The JWT of the account `mesh`, `state` or `system`.
-    pub(super) fn account(&self, name: &str, issued: i64) -> String {
+    pub(super) fn account_jwt(&self, name: &str, issued: i64) -> String {
         let access = &self.settings.access;
         let public = |key: SigningNkey| json!(key.public_as(KeyPairType::Account));
         let is_controller_replaced = self.settings.accounts.is_some();
@@ -239,23 +241,26 @@ impl OwnBroker {
         let mut keys = Vec::new();
         let mut revoked = BTreeMap::new();
         if is_controller_replaced {
-            keys.push(public(self.key(&format!("users of {name}"))));
+            keys.push(public(self.derived_key(&format!("users of {name}"))));
         }
 
         if name == "system" {
-            // The system JWTs of `serve` don't end with their generation, so each old one is revoked.
+            // The system JWTs of `serve` stay valid after their generation, so each old one is revoked.
             revoked.extend(
-                (0..access.generation).map(|old| (self.key(&format!("service {old}")).public(), FOREVER)),
+                (0..access.generation)
+                    .map(|old| (self.derived_key(&format!("service {old}")).public(), FOREVER)),
             );
         } else {
-            limits =
-                merged(limits, json!({"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}));
-            keys.push(public(self.service_key(name)));
+            limits = with_fields(
+                limits,
+                json!({"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}),
+            );
+            keys.push(public(self.generation_key(name)));
         }
 
         if name == "mesh" {
             for epoch in access.epoch.saturating_sub(1)..=access.epoch {
-                keys.extend(MachineRole::ALL.map(|role| role.scope(&self.service_key("scopes"), epoch)));
+                keys.extend(MachineRole::ALL.map(|role| role.scope(&self.generation_key("scopes"), epoch)));
             }
 
             // The JWT for joining that the controller's next key has issued must be valid already.
@@ -273,11 +278,12 @@ impl OwnBroker {
         });
         let claims = json!({"name": name, "sub": self.account_id(name), "iat": issued, "nats": nats});
         let signer = if is_controller_replaced { "accounts" } else { "operator" };
-        jwt(&self.key(signer), KeyPairType::Operator, claims)
+        jwt(&self.derived_key(signer), KeyPairType::Operator, claims)
     }
 
     pub(super) fn save(&self) -> Result<(), MeshError> {
-        self.site.remember(&SiteSettings { broker: Some(self.settings.clone()), ..self.site.settings()? })
+        self.site
+            .save_settings(&SiteSettings { broker: Some(self.settings.clone()), ..self.site.settings()? })
     }
 
     /// Adds JWTs to the keys in the directory and writes the files of the service, the vault and the broker.
@@ -286,7 +292,7 @@ impl OwnBroker {
         let site = &self.site;
         for account in site.accounts()? {
             let key = SigningNkey::read(&site.path_of(&account))?;
-            let jwt = self.user_of("mesh", &account, key.public(), Value::Null);
+            let jwt = self.sign_user_jwt("mesh", &account, key.public(), Value::Null);
             site.update_credentials(&account, Credentials::new(&key, jwt), self.ca.as_ref())?;
         }
 

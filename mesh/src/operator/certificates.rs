@@ -98,12 +98,12 @@ impl Site {
         now: WallClock,
     ) -> Result<CertificateChange, MeshError> {
         let Some(servers) = settings.servers.clone() else { return Ok(CertificateChange::Unchanged) };
-        let names_tls = request.servers.is_some_and(wants_tls);
+        let asks_for_tls = request.servers.is_some_and(wants_tls);
         // The keys may have been copied without the settings.
-        let login = || Credentials::read(&self.path_of(&Account::Controller)).ok()?.broker_ca;
+        let ca_in_credentials = || Credentials::read(&self.path_of(&Account::Controller)).ok()?.broker_ca;
 
-        let Some(ca) = settings.broker_ca.clone().or_else(login) else {
-            if !request.is_new || names_tls || is_local(&servers) {
+        let Some(ca) = settings.broker_ca.clone().or_else(ca_in_credentials) else {
+            if !request.is_new || asks_for_tls || is_local(&servers) {
                 return Ok(CertificateChange::Unchanged);
             }
             settings.servers = Some(with_tls(&servers));
@@ -116,14 +116,14 @@ impl Site {
             return Ok(CertificateChange::Created);
         };
 
-        let chain = blocks(&self.text_of(BROKER_CERTIFICATE)?.unwrap_or_default(), CERTIFICATE);
+        let chain = blocks(&self.read_if_exists(BROKER_CERTIFICATE)?.unwrap_or_default(), CERTIFICATE);
         // At the time 0, no CA has expired.
-        let is_foreign = !chain.is_empty() && !leads_to(&chain, &[ca.der().to_vec()], 0);
-        if names_tls && (is_foreign || request.is_switch) {
+        let has_other_issuer = !chain.is_empty() && !leads_to(&chain, &[ca.der().to_vec()], 0);
+        if asks_for_tls && (has_other_issuer || request.is_switch) {
             settings.broker_ca = None;
             return Ok(CertificateChange::Replaced);
         }
-        if is_foreign {
+        if has_other_issuer {
             return Err(MeshError::refused(format!(
                 "{} was not issued by the mesh's CA, which is the only one that the machines trust. To use your \
                  own certificate, give `init` the brokers' addresses with tls://. Otherwise delete the file, \
@@ -133,7 +133,7 @@ impl Site {
         }
 
         let servers = with_tls(&servers);
-        let renewed = self.renew(&ca, chain.first().map(Vec::as_slice), &servers, now)?;
+        let renewed = self.renew_if_needed(&ca, chain.first().map(Vec::as_slice), &servers, now)?;
         let change =
             if renewed.is_some() { CertificateChange::Renewed } else { CertificateChange::Unchanged };
         settings.broker_ca = Some(renewed.unwrap_or(ca));
@@ -141,8 +141,8 @@ impl Site {
         Ok(change)
     }
 
-    /// Issues a new certificate if the present one doesn't do, and then returns the CA.
-    fn renew(
+    /// Issues a new certificate if the present one expires soon or lacks a name, and then returns the CA.
+    fn renew_if_needed(
         &self,
         ca: &BrokerCa,
         certificate: Option<&[u8]>,
@@ -181,7 +181,7 @@ impl Site {
         now: WallClock,
     ) -> Result<BrokerCa, MeshError> {
         let failed = |source| MeshError::Certificate { site: self.dir.clone(), source };
-        let ca_key = self.key_pair(CA_KEY)?;
+        let ca_key = self.read_or_create_key(CA_KEY)?;
         let ca_key_text = Zeroizing::new(ca_key.serialize_pem());
         // This fails if the key is not that of the CA which the machines trust.
         if let Some(ca) = ca {
@@ -191,7 +191,7 @@ impl Site {
         let root = Authority::root(CA_NAME, &ca_key, terms(now)).map_err(failed)?;
         let authority = Authority::from_pem(&root, &ca_key_text).map_err(failed)?;
         let names: Vec<_> = names.into_iter().collect();
-        let key = self.key_pair(BROKER_KEY)?;
+        let key = self.read_or_create_key(BROKER_KEY)?;
         let certificate = authority.issue_to_broker("localhost", &names, &key, terms(now)).map_err(failed)?;
 
         self.replace(&self.dir.join(CA_CERTIFICATE), root.as_bytes(), 0o644)?;
@@ -199,10 +199,9 @@ impl Site {
         BrokerCa::from_pem(&root).ok_or_else(|| failed(AuthorityError::NoCertificate))
     }
 
-    /// Reads a private key, or creates it.
-    fn key_pair(&self, name: &str) -> Result<KeyPair, MeshError> {
+    fn read_or_create_key(&self, name: &str) -> Result<KeyPair, MeshError> {
         let path = self.dir.join(name);
-        if let Some(text) = self.text_of(name)? {
+        if let Some(text) = self.read_if_exists(name)? {
             return KeyPair::from_pem(&text).map_err(std::io::Error::other).map_err(MeshError::read(path));
         }
 
@@ -211,8 +210,7 @@ impl Site {
         Ok(key)
     }
 
-    /// Returns `None` if the file doesn't exist.
-    fn text_of(&self, name: &str) -> Result<Option<Zeroizing<String>>, MeshError> {
+    fn read_if_exists(&self, name: &str) -> Result<Option<Zeroizing<String>>, MeshError> {
         let path = self.dir.join(name);
         match read_any_text(&path, SMALL_FILE) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -1,10 +1,10 @@
 //! Works out what a change of the declaration means for each module and machine. It needs no broker.
 //!
 //! A machine's inputs are the settings that apply to it, and a [`Revision`] has those of all machines. During
-//! a rollout, machines move from the module's `base` revision to its `target` revision, or back if the
-//! rollout is undone. A change either begins a rollout, or is made *at once*, in both revisions.
+//! a rollout, machines move from the module's `base` revision to its `target` revision, or back in a
+//! rollback. A change either begins a rollout, or is made *at once*, in both revisions.
 //!
-//! The *declared* revision is the target, or the base once the rollout is undone.
+//! The *declared* revision is the target, or the base after a rollback.
 
 mod patch;
 
@@ -24,8 +24,7 @@ use crate::control::state::{
     PLAN, Revision, Side, Snapshot, Values, read_plan,
 };
 
-/// Settings by machine.
-pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;
+pub(crate) type SettingsByMachine = BTreeMap<String, BTreeSet<String>>;
 
 /// The kind of command that makes a change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +46,7 @@ pub(crate) struct Change {
     /// had them before.
     pub named: BTreeSet<(ModuleSetting, String)>,
     /// All machines get all that is declared for these modules.
-    pub whole: BTreeSet<String>,
+    pub modules_given_in_full: BTreeSet<String>,
     /// Without a rollout.
     pub at_once: bool,
     pub removal: Removal,
@@ -80,23 +79,21 @@ pub(crate) struct ModuleChange {
     pub revisions: ModuleRevisions,
     pub rollouts: ModuleRollouts,
     /// The inputs that change.
-    pub changed: Touched,
-    /// Those, and the inputs that were named.
-    pub named: Touched,
+    pub changed: SettingsByMachine,
+    /// The inputs that change, and those that the operator has named.
+    pub named: SettingsByMachine,
     /// The machines that wait for their turn.
     pub staged: BTreeSet<String>,
     /// The machines that get the module, and didn't have it.
     pub assigned: BTreeSet<String>,
     /// The machines that lose the module at once, although it declares a policy.
-    pub unstaged: BTreeSet<String>,
+    pub removed_at_once: BTreeSet<String>,
     /// The machines that only get the operator's choice for files that were removed earlier.
-    pub decided: BTreeSet<String>,
+    pub removal_choice_machines: BTreeSet<String>,
     /// The machines on which its items change the files of other modules, by those modules.
     pub collectors: BTreeMap<String, BTreeSet<String>>,
-    /// A rollout begins.
-    pub is_started: bool,
-    /// There is something to store.
-    pub is_new: bool,
+    pub starts_rollout: bool,
+    pub needs_storing: bool,
     /// This change, or one with the same result, was rolled back before. `apply` refuses it without
     /// `--retry`.
     pub was_rolled_back: bool,
@@ -182,22 +179,26 @@ pub(super) fn set_inputs(revision: &mut Revision, node: &str, inputs: Arc<Inputs
     }
 }
 
-fn add_touched(touched: &mut Touched, more: &Touched) {
+fn add_settings(settings: &mut SettingsByMachine, more: &SettingsByMachine) {
     for (node, names) in more {
-        touched.entry(node.clone()).or_default().extend(names.iter().cloned());
+        settings.entry(node.clone()).or_default().extend(names.iter().cloned());
     }
 }
 
-/// Stores the results of a change that begins no rollout. While one is undone, its base is the declared side.
-fn set_revisions(next: &mut ModuleRevisions, declared: Revision, other: Option<Revision>, is_undone: bool) {
-    match other {
-        Some(other) if is_undone => {
-            next.target = other;
+fn set_revisions(
+    next: &mut ModuleRevisions,
+    declared: Revision,
+    undeclared: Option<Revision>,
+    is_rollback: bool,
+) {
+    match undeclared {
+        Some(undeclared) if is_rollback => {
+            next.target = undeclared;
             next.base = Some(declared);
         }
-        other => {
+        undeclared => {
             next.target = declared;
-            next.base = other;
+            next.base = undeclared;
         }
     }
 }
@@ -223,7 +224,7 @@ impl Change {
     }
 
     /// Whether the operator's choice applies to the earlier removals of all modules, and not only the named ones.
-    fn decides_all(&self) -> bool {
+    fn has_removal_choice_for_all(&self) -> bool {
         self.origin == ChangeOrigin::Directory && self.removal != Removal::Undecided
     }
 
@@ -248,28 +249,30 @@ impl Change {
         let modules: BTreeSet<_> = edited
             .chain(named)
             .map(|setting| &setting.module)
-            .chain(&self.whole)
+            .chain(&self.modules_given_in_full)
             .chain(&self.group_secrets)
             .chain(self.batches.keys())
-            .chain(snapshot.modules.keys().filter(|_| self.decides_all()))
+            .chain(snapshot.modules.keys().filter(|_| self.has_removal_choice_for_all()))
             .collect();
-        modules.into_iter().map(|module| (module.clone(), planner.module(snapshot, module))).collect()
+        modules.into_iter().map(|module| (module.clone(), planner.plan_module(snapshot, module))).collect()
     }
 }
 
 impl Planner<'_> {
     /// Applies the edits that lead from `old` to `new` to the values of the other revision of a rollout.
-    fn same_edits(&self, module: &str, mut values: Values, old: &Values, new: &Values) -> Values {
-        let places = |values: &Values| -> Vec<(String, String)> {
+    fn with_same_edits(&self, module: &str, mut values: Values, old: &Values, new: &Values) -> Values {
+        let settings_and_targets = |values: &Values| -> Vec<(String, String)> {
             values
                 .iter()
                 .flat_map(|(name, values)| values.keys().map(move |target| (name.clone(), target.clone())))
                 .collect()
         };
 
-        for (name, target) in [places(&values), places(old), places(new)].concat() {
+        for (name, target) in
+            [settings_and_targets(&values), settings_and_targets(old), settings_and_targets(new)].concat()
+        {
             let get = |values: &Values| values.get(&name)?.get(&target).copied();
-            let is_named = self.change.whole.contains(module)
+            let is_named = self.change.modules_given_in_full.contains(module)
                 || self.change.named.contains(&(ModuleSetting::new(module, &name), target.clone()));
             if get(old) != get(new) || (self.change.at_once && is_named) {
                 let by_target = values.entry(name.clone()).or_default();
@@ -285,20 +288,20 @@ impl Planner<'_> {
     }
 
     /// Works out the next revisions of a module, and whether they need a rollout.
-    fn module(&self, snapshot: &Snapshot, module: &str) -> ModuleChange {
+    fn plan_module(&self, snapshot: &Snapshot, module: &str) -> ModuleChange {
         let change = self.change;
         let mut rollouts = snapshot.rollouts(module);
         let mut next: ModuleRevisions =
             snapshot.modules.get(module).map_or_default(|part| ModuleRevisions::clone(part));
 
         let is_active = rollouts.active().is_some();
-        let is_undone = rollouts.side() == Side::Undo;
-        let blames_groups = is_undone && is_only_regrouping(&next, &rollouts);
-        let lacked_choice = is_undone && self.lacks_choice(&next);
+        let is_rollback = rollouts.declared_side() == Side::Rollback;
+        let was_regrouping_rolled_back = is_rollback && is_only_regrouping(&next, &rollouts);
+        let lacked_removal_choice = is_rollback && self.lacks_removal_choice(&next);
         if !is_active {
             // The last rollout is over, so only the revision that machines ended up with is kept. `earlier`
             // and `at_once` are notes for that rollout's writes.
-            next.settle(is_undone);
+            next.settle(is_rollback);
             next.earlier.clear();
             next.at_once.clear();
         }
@@ -307,86 +310,94 @@ impl Planner<'_> {
         let regrouped = self.regroup(&mut next, gets_group_secrets);
         let batch = change.batches.get(module).copied();
 
-        let current = next.revision(rollouts.side()).clone();
+        let current = next.revision(rollouts.declared_side()).clone();
         let values = values_of(&change.after, module, &mut next);
-        let own = self.patch(module, &mut next, &current, values, true);
+        let patched = self.patch(module, &mut next, &current, values, true);
 
         // The revision of an active rollout that isn't the declared one. It gets the same edits, so that a
         // change without a rollout of its own holds whichever way the active one ends.
-        let other = next.base.as_ref().map(|base| if is_undone { &next.target } else { base }).cloned();
-        let patched_other = other.as_ref().map(|other| {
-            let values = self.same_edits(module, other.values.clone(), &current.values, &own.revision.values);
-            self.patch(module, &mut next, other, values, change.at_once)
+        let undeclared =
+            next.base.as_ref().map(|base| if is_rollback { &next.target } else { base }).cloned();
+        let patched_other = undeclared.as_ref().map(|undeclared| {
+            let values = self.with_same_edits(
+                module,
+                undeclared.values.clone(),
+                &current.values,
+                &patched.revision.values,
+            );
+            self.patch(module, &mut next, undeclared, values, change.at_once)
         });
 
         let is_assigned =
-            |node: &&String| current.plan_of(node).is_none() && own.revision.plan_of(node).is_some();
-        let assigned: BTreeSet<_> = own.changed.keys().filter(is_assigned).cloned().collect();
+            |node: &&String| current.plan_of(node).is_none() && patched.revision.plan_of(node).is_some();
+        let assigned: BTreeSet<_> = patched.changed.keys().filter(is_assigned).cloned().collect();
         // A machine that only joins a group during a rollout takes part in it, and starts from its base.
-        let joins_rollout = is_active && !is_undone && own.revision.values == current.values;
-        let first = if joins_rollout { BTreeSet::new() } else { &assigned & &change.joined };
+        let joins_rollout = is_active && !is_rollback && patched.revision.values == current.values;
+        let first_assigned = if joins_rollout { BTreeSet::new() } else { &assigned & &change.joined };
 
         // A rollout begins if a rollout policy applies to the machines that change, in either revision.
-        let policy = self
-            .policy_of(module, &next, &current, &own, &first)
-            .or_else(|| self.policy_of(module, &next, other.as_ref()?, patched_other.as_ref()?, &first));
-        let policy = self.linked_policy(module, &rollouts, &current, &own, policy);
+        let policy = self.policy_of(module, &next, &current, &patched, &first_assigned).or_else(|| {
+            self.policy_of(module, &next, undeclared.as_ref()?, patched_other.as_ref()?, &first_assigned)
+        });
+        let policy = self.linked_policy(module, &rollouts, &current, &patched, policy);
 
-        let decided = self.decided(&next, &own);
-        let unstaged = self.unstaged(&next, &current, &own);
-        let is_new = own.revision != current
-            || !decided.is_empty()
+        let removal_choice_machines = self.machines_needing_removal_choice(&next, &patched);
+        let removed_at_once = self.removed_at_once(&next, &current, &patched);
+        let needs_storing = patched.revision != current
+            || !removal_choice_machines.is_empty()
             || gets_group_secrets
             || batch.is_some()
             || !regrouped.is_empty()
-            || patched_other.as_ref().map(|patched| &patched.revision) != other.as_ref();
-        let is_replaced = own.revision.values != current.values;
+            || patched_other.as_ref().map(|patched| &patched.revision) != undeclared.as_ref();
+        let has_new_values = patched.revision.values != current.values;
 
         // New values repeat a rollback if they give a rejected revision. With the same values, the change
-        // repeats one if it only gives machines what was already declared for them. The groups in plans go
-        // back with every rollback, though, so they alone only count if that rollout changed nothing else.
-        let is_repeated = if is_replaced {
-            rollouts.rejected.contains(&own.revision.id())
+        // repeats one if it only gives machines what was already declared for them. Every rollback also
+        // reverts the groups in plans, so a difference in groups alone only counts if that rollout changed
+        // nothing else.
+        let repeats_rollback = if has_new_values {
+            rollouts.rejected.contains(&patched.revision.id())
         } else {
-            !own.is_declared && (blames_groups || own.has_new_inputs)
+            !patched.is_declared && (was_regrouping_rolled_back || patched.has_new_inputs)
         };
 
-        let Patched { revision, changed, mut named, .. } = own;
-        for node in regrouped.into_iter().chain(decided.iter().cloned()) {
+        let Patched { revision, changed, mut named, .. } = patched;
+        for node in regrouped.into_iter().chain(removal_choice_machines.iter().cloned()) {
             named.entry(node).or_default().insert(PLAN.to_owned());
         }
 
         let policy = if change.at_once { None } else { policy };
-        let is_started = policy.is_some();
+        let starts_rollout = policy.is_some();
         if let Some(policy) = policy {
-            self.begin(&mut next, &current, revision);
+            self.set_rollout_target(&mut next, &current, revision);
             self.start_rollout(module, policy, &mut rollouts, &mut next);
         } else {
             if let Some(patched) = &patched_other {
-                add_touched(&mut named, &patched.changed);
+                add_settings(&mut named, &patched.changed);
             }
-            set_revisions(&mut next, revision, patched_other.map(|patched| patched.revision), is_undone);
+            set_revisions(&mut next, revision, patched_other.map(|patched| patched.revision), is_rollback);
 
             // A machine that still has the target of a replaced rollout is left alone until its turn, except
             // for the settings in `at_once`.
-            if is_active && is_new {
-                add_touched(&mut next.at_once, &named);
+            if is_active && needs_storing {
+                add_settings(&mut next.at_once, &named);
             }
-            self.note_at_once(&mut rollouts, &next, is_new, is_replaced);
+            self.record_change_without_rollout(&mut rollouts, &next, needs_storing, has_new_values);
         }
         if let Some(batch) = batch {
-            next.add_batch(batch, is_started);
+            next.add_batch(batch, starts_rollout);
             next.add_secrets(&change.secret_batches);
         }
 
         let staged = match rollouts.active() {
-            Some(active) if !change.at_once && is_new => next.staged(&active.secrets),
+            Some(active) if !change.at_once && needs_storing => next.machines_needing_turn(&active.secrets),
             _ => BTreeSet::new(),
         };
-        // With the same values, `is_repeated` can hold although no input changes, and only counts if a
+        // With the same values, `repeats_rollback` can hold although no input changes, and only counts if a
         // rollout begins. Rejected values also count if the operator skips the rollout.
-        let was_rolled_back =
-            is_repeated && !lacked_choice && (is_started || (change.at_once && is_replaced));
+        let was_rolled_back = repeats_rollback
+            && !lacked_removal_choice
+            && (starts_rollout || (change.at_once && has_new_values));
         ModuleChange {
             revisions: next,
             rollouts,
@@ -394,48 +405,58 @@ impl Planner<'_> {
             named,
             staged,
             assigned,
-            unstaged,
-            decided,
+            removed_at_once,
+            removal_choice_machines,
             collectors: BTreeMap::new(),
-            is_started,
-            is_new,
+            starts_rollout,
+            needs_storing,
             was_rolled_back,
         }
     }
 
-    /// The policy of the machines that change, or of the collectors of their items. Of the machines that get the
-    /// module, only the `first` count.
+    /// The policy of the machines that change, or of the collectors of their items. Of the machines that get
+    /// the module, only the `first_assigned` count.
     fn policy_of(
         &self,
         module: &str,
-        texts: &ModuleRevisions,
+        revisions: &ModuleRevisions,
         from: &Revision,
         patched: &Patched,
-        first: &BTreeSet<String>,
+        first_assigned: &BTreeSet<String>,
     ) -> Option<RolloutPolicy> {
-        let mut both = texts.clone();
-        both.base = Some(from.clone());
-        both.target = patched.revision.clone();
-        both.stages_assignments = !first.is_empty();
+        let mut candidate = revisions.clone();
+        candidate.base = Some(from.clone());
+        candidate.target = patched.revision.clone();
+        candidate.stages_assignments = !first_assigned.is_empty();
 
-        let nodes =
-            patched.changed.keys().filter(|node| from.plan_of(node).is_some() || first.contains(*node));
-        let borrowed = self.change.collector_policies.get(module).filter(|_| !both.staged(&[]).is_empty());
-        both.policy_for(nodes).into_iter().chain(borrowed.cloned()).min_by_key(|policy| policy.is_default)
+        let nodes = patched
+            .changed
+            .keys()
+            .filter(|node| from.plan_of(node).is_some() || first_assigned.contains(*node));
+        let collector_policy = self
+            .change
+            .collector_policies
+            .get(module)
+            .filter(|_| !candidate.machines_needing_turn(&[]).is_empty());
+        candidate
+            .policy_for(nodes)
+            .into_iter()
+            .chain(collector_policy.cloned())
+            .min_by_key(|policy| policy.is_default)
     }
 
-    /// The policy of a module that has this `own` one, and may be linked to others.
+    /// A policy that the module declares comes first, then that of a linked rollout, and then the default.
     fn linked_policy(
         &self,
         module: &str,
         rollouts: &ModuleRollouts,
         current: &Revision,
         patched: &Patched,
-        own: Option<RolloutPolicy>,
+        own_policy: Option<RolloutPolicy>,
     ) -> Option<RolloutPolicy> {
-        let declared = own.clone().filter(|policy| !policy.is_default);
+        let declared = own_policy.clone().filter(|policy| !policy.is_default);
         let linked = self.change.links.get(module).map(|link| link.policy.clone());
-        declared.or(linked).or_else(|| Self::running_linked_policy(rollouts, current, patched)).or(own)
+        declared.or(linked).or_else(|| Self::running_linked_policy(rollouts, current, patched)).or(own_policy)
     }
 
     /// The policy of a linked rollout that a later change of the module replaces.
@@ -444,9 +465,10 @@ impl Planner<'_> {
         current: &Revision,
         patched: &Patched,
     ) -> Option<RolloutPolicy> {
-        // A change at once would also become part of the old revision, and so outlast the rollback of the others.
+        // A change at once would also become part of the old revision, and so outlast the rollback of the
+        // linked modules.
         let running =
-            rollouts.active().filter(|active| !active.linked.is_empty() && !active.state.is_undone())?;
+            rollouts.active().filter(|active| !active.linked.is_empty() && !active.state.is_rollback())?;
         let keeps_module =
             |node: &String| current.plan_of(node).and(patched.revision.plan_of(node)).is_some();
         patched.changed.keys().any(keeps_module).then(|| running.policy.clone())
@@ -472,39 +494,50 @@ impl Planner<'_> {
         next.is_linked = !rollout.linked.is_empty();
     }
 
-    /// Whether the target revision removes files without the choice that the operator has made now. With that, it
-    /// is another change than the one that was rolled back.
-    fn lacks_choice(&self, revisions: &ModuleRevisions) -> bool {
+    /// Whether the target revision removes files without the `--restore` or `--keep-files` that the operator
+    /// has now given. With that option, the change differs from the one that was rolled back.
+    fn lacks_removal_choice(&self, revisions: &ModuleRevisions) -> bool {
         let Some(choice) = self.change.removal.cause() else { return false };
-        revisions.target.machines.keys().any(|node| revisions.lacks_choice(node, choice))
+        revisions.target.machines.keys().any(|node| revisions.lacks_removal_choice(node, choice))
     }
 
     /// The machines whose assignment or removal stays the same, but is sent again with the operator's choice.
-    fn decided(&self, revisions: &ModuleRevisions, patched: &Patched) -> BTreeSet<String> {
+    fn machines_needing_removal_choice(
+        &self,
+        revisions: &ModuleRevisions,
+        patched: &Patched,
+    ) -> BTreeSet<String> {
         let Some(choice) = self.change.removal.cause() else { return BTreeSet::new() };
-        let has_plan =
-            |touched: &Touched, node: &str| touched.get(node).is_some_and(|names| names.contains(PLAN));
+        let has_plan = |settings: &SettingsByMachine, node: &str| {
+            settings.get(node).is_some_and(|names| names.contains(PLAN))
+        };
 
         let mut machines = revisions.machines();
-        machines.retain(|node| self.change.decides_all() || has_plan(&patched.named, node));
-        machines.retain(|node| !has_plan(&patched.changed, node) && revisions.lacks_choice(node, choice));
+        machines.retain(|node| self.change.has_removal_choice_for_all() || has_plan(&patched.named, node));
+        machines
+            .retain(|node| !has_plan(&patched.changed, node) && revisions.lacks_removal_choice(node, choice));
         machines.into_iter().cloned().collect()
     }
 
-    /// The machines that lose a module which has a policy. No rollout could take that back.
-    fn unstaged(&self, texts: &ModuleRevisions, current: &Revision, patched: &Patched) -> BTreeSet<String> {
-        let mut unstaged = BTreeSet::new();
+    /// The machines that lose a module which has a policy. No rollout could revert that.
+    fn removed_at_once(
+        &self,
+        revisions: &ModuleRevisions,
+        current: &Revision,
+        patched: &Patched,
+    ) -> BTreeSet<String> {
+        let mut removed_at_once = BTreeSet::new();
         let mut has_policy = BTreeMap::new();
 
         for node in patched.changed.keys().filter(|_| !self.change.at_once) {
             let (Some(id), None) = (current.plan_of(node), patched.revision.plan_of(node)) else { continue };
             let read =
-                || read_plan(texts.text(id)).is_some_and(|plan| plan.contents.rollout_policy().is_some());
+                || read_plan(revisions.text(id)).is_some_and(|plan| plan.contents.rollout_policy().is_some());
             if *has_policy.entry(id).or_insert_with(read) {
-                unstaged.insert(node.clone());
+                removed_at_once.insert(node.clone());
             }
         }
-        unstaged
+        removed_at_once
     }
 
     /// Updates the groups in the plans where that needs no rollout. Returns the machines that must get them
@@ -527,7 +560,7 @@ impl Planner<'_> {
 
     /// Makes a revision the target of a rollout. A machine that gets the module waits for its turn. If it has
     /// yet to join the mesh, it has the old revision of its groups until then.
-    fn begin(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
+    fn set_rollout_target(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
         let mut base = next.base.take().unwrap_or_else(|| current.clone());
         let were_staged = next.is_linked || next.stages_assignments;
         let mut plans = ScopedPlans::new(next, &self.before, &self.after);
@@ -556,10 +589,10 @@ impl Planner<'_> {
         // Machines may still have the values that only the replaced target revision had.
         let replaced = std::mem::replace(&mut next.target, target);
         for (node, inputs) in replaced.machines {
-            let is_new = |name: &&String| {
+            let is_only_in_replaced = |name: &&String| {
                 *name != PLAN && base.machines.get(&node).is_none_or(|old| !old.contains_key(*name))
             };
-            next.earlier.extend(inputs.keys().filter(is_new).cloned());
+            next.earlier.extend(inputs.keys().filter(is_only_in_replaced).cloned());
         }
 
         // A rollback needs the removed groups that the base has values for.
@@ -570,32 +603,32 @@ impl Planner<'_> {
 
         next.base = Some(base);
         next.stages_assignments = true;
-        next.at_once = Touched::new();
+        next.at_once = SettingsByMachine::new();
     }
 
     /// Records a change without a rollout. If it leaves nothing for the running one to do, that ends.
-    fn note_at_once(
+    fn record_change_without_rollout(
         &self,
         rollouts: &mut ModuleRollouts,
         next: &ModuleRevisions,
-        is_new: bool,
-        is_replaced: bool,
+        needs_storing: bool,
+        has_new_values: bool,
     ) {
         let Some(last) = &mut rollouts.last else { return };
-        if is_new && !last.state.is_active() {
+        if needs_storing && !last.state.is_active() {
             // The last rollout can no longer be undone.
             last.is_superseded = true;
         }
 
         if self.change.at_once
             && last.state.phase() == ModuleRolloutState::Running
-            && next.staged(&last.secrets).is_empty()
+            && next.machines_needing_turn(&last.secrets).is_empty()
         {
             let policy = last.policy.clone();
             // With other values, the running rollout never reaches its own target. Starting another records
             // it as replaced instead of done. `Finishing` only stores the change for machines that are
             // offline.
-            let last = if is_replaced {
+            let last = if has_new_values {
                 rollouts.start(format!("{}, at once", self.change.what), policy)
             } else {
                 last

@@ -8,9 +8,6 @@
 //! with the first change after the state was written back, and with every change while `serve` does not
 //! respond. `serve` then gives the new signatures to each machine whose client or engine stays behind. A
 //! module whose revision is known to be lost is left out, so that its machines keep their newer files.
-//!
-//! A module's `named` settings are those that change or that the operator has set again, by machine. The
-//! `staged` machines wait for their turn; a change that is made `at_once` has no rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,11 +18,11 @@ use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
 use quartermaster_mesh_proto::rollout::TextId;
 
 use super::change::{Change, ModuleChange};
-use super::preview::{Archives, guard, machine_names};
+use super::preview::{Archives, check_rendered_files, machine_names};
 use super::{Operator, copy_archives};
 use crate::control::members::members;
 use crate::control::state::{
-    DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
+    DeclaredState, EntryScope, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Side,
     Snapshot, activate_batches, deliver, sign_transitions,
 };
 use crate::control::status_poll::online;
@@ -36,7 +33,7 @@ use crate::vault::SecretValue;
 /// Attempts while other operators and rollouts change the state.
 const TRIES: usize = 50;
 /// Longest value or plan, in bytes. The broker takes messages of 4 MB.
-const MAX_TEXT: usize = 3 * 1024 * 1024;
+const MAX_SETTING_BYTES: usize = 3 * 1024 * 1024;
 /// How long a command waits for the vault to take note of a change without secrets.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -55,19 +52,19 @@ pub(crate) struct StartedRollout {
 
 /// The result of [`Operator::declare`].
 #[derive(Debug, Default)]
-pub(crate) struct Declared {
+pub(crate) struct ChangeOutcome {
     pub before: Arc<Snapshot>,
     pub after: DeclaredState,
     /// The machines that were changed at once.
     pub updated: BTreeSet<String>,
     /// All machines that get something new, by module.
     pub changed: BTreeMap<String, BTreeSet<String>>,
-    /// Those, and the modules whose files change because they collect another's items.
+    /// The same, and the modules whose files change because they collect another's items.
     pub affected: BTreeMap<String, BTreeSet<String>>,
-    /// Those that get the operator's choice for files that were removed earlier, by module.
-    pub decided: BTreeMap<String, BTreeSet<String>>,
+    /// The machines that get the operator's choice for files that were removed earlier, by module.
+    pub removal_choice_machines: BTreeMap<String, BTreeSet<String>>,
     pub rollouts: Vec<StartedRollout>,
-    /// What machines will wait for, or fail with as they did before.
+    /// Values that machines will wait for, and failures that they had before.
     pub warnings: Vec<String>,
 }
 
@@ -82,7 +79,8 @@ impl Operator {
         let modules = change.plan_with_links(snapshot, archives).await;
         // A rollout that replaces another also takes over its first assignments.
         let concerns_new_machine = |(name, module): (&String, &ModuleChange)| {
-            !module.assigned.is_empty() || (module.is_started && snapshot.rollouts(name).active().is_some())
+            !module.assigned.is_empty()
+                || (module.starts_rollout && snapshot.rollouts(name).active().is_some())
         };
         if change.at_once || !modules.iter().any(concerns_new_machine) {
             return Ok(modules);
@@ -101,9 +99,9 @@ impl Operator {
         &self,
         edit: impl Fn(DeclaredState) -> Result<Change, MeshError>,
         check: impl Fn(&BTreeMap<String, ModuleChange>) -> Result<(), MeshError>,
-    ) -> Result<Declared, MeshError> {
+    ) -> Result<ChangeOutcome, MeshError> {
         // A change must not build on a state that the broker has from a backup, so `serve` repairs it first.
-        self.catch_up().await?;
+        self.recover_from_restore().await?;
 
         let mut tries = 0;
         let mut warnings;
@@ -117,44 +115,48 @@ impl Operator {
             check_limits(&change, &modules)?;
             check(&modules)?;
             self.check_file_support(&before, &change, &modules).await?;
-            self.check_staging(&modules).await?;
-            let still_lost = self.check_restored(&before, &change, &modules).await?;
-            // This renders the machines' files in memory, and refuses what is certain to fail.
-            warnings = guard(&self.connections.mesh, &before, &modules).await?;
+            self.check_rollout_support(&modules).await?;
+            let still_lost = self.check_restore_losses(&before, &change, &modules).await?;
+            warnings = check_rendered_files(&self.connections.mesh, &before, &modules).await?;
 
             let serial = before.next_serial();
             // If `serve` didn't answer, or the state was written back from a copy, a later change may have
             // been lost. Machines that have seen it refuse all earlier signatures, so every plan is then
             // signed again.
-            let may_be_old = self.may_be_old(&before);
-            let mut stored = SignedModules::new();
-            // `is_new` means that there is something to store. A change at once is signed and written even
-            // if it changes nothing, which repairs machines that are ahead of a restored broker.
-            for (name, module) in modules.iter_mut().filter(|(_, module)| module.is_new || change.at_once) {
+            let may_have_lost_state = self.may_have_lost_state(&before);
+            let mut signed_modules = SignedModules::new();
+            // A change at once is signed and written even if it changes nothing, which repairs machines that
+            // are ahead of a restored broker.
+            for (name, module) in
+                modules.iter_mut().filter(|(_, module)| module.needs_storing || change.at_once)
+            {
                 let old = before.modules.get(name).cloned().unwrap_or_default();
-                let signs_all = may_be_old && !still_lost.contains(name);
+                let signs_all = may_have_lost_state && !still_lost.contains(name);
                 let forced = machines_to_sign_again(&change, module, &old, signs_all);
                 module.revisions.sign(name, &old, &self.broker.controller, serial, &forced);
-                stored.insert(name.clone(), (module.revisions.clone(), module.rollouts.clone()));
+                signed_modules.insert(name.clone(), (module.revisions.clone(), module.rollouts.clone()));
             }
 
-            if stored.is_empty() && **before.groups == change.after.groups {
+            if signed_modules.is_empty() && **before.groups == change.after.groups {
                 break (before, change, modules);
             }
-            if may_be_old {
-                self.sign_other_modules(&before, serial, &still_lost, &mut stored);
+            if may_have_lost_state {
+                self.sign_other_modules(&before, serial, &still_lost, &mut signed_modules);
             }
 
-            for (name, (module, _)) in stored.iter_mut().filter(|(name, _)| !still_lost.contains(*name)) {
+            for (name, (module, _)) in
+                signed_modules.iter_mut().filter(|(name, _)| !still_lost.contains(*name))
+            {
                 module.add_change(before.changes_of(name), serial);
             }
 
             // Transitions tell machines why a plan changes, and which files move between modules.
-            let asked = |name: &str, node: &str| change.removal_cause(modules.get(name)?, node);
+            let removal_cause = |name: &str, node: &str| change.removal_cause(modules.get(name)?, node);
             let signer = &self.broker.controller;
-            sign_transitions(&before, &mut stored, signer, serial, asked);
+            sign_transitions(&before, &mut signed_modules, signer, serial, removal_cause);
             // Three serial numbers are used: for the old plans, the new ones, and a rollback.
-            match self.store.declare(&before, signer, serial + 2, &change.after.groups, stored).await {
+            match self.store.declare(&before, signer, serial + 2, &change.after.groups, signed_modules).await
+            {
                 Ok(_) => break (before, change, modules),
                 Err(MeshError::Changed(_)) if tries < TRIES => tries += 1,
                 Err(error) => return Err(error),
@@ -168,7 +170,7 @@ impl Operator {
 
         let done = self.deliver_change(change, modules, warnings).await?;
         self.notify_vault().await;
-        Ok(Declared { before, ..done })
+        Ok(ChangeOutcome { before, ..done })
     }
 
     /// Tells the vault of the change, so that it notices if a restore undoes it. If there is no answer,
@@ -185,17 +187,17 @@ impl Operator {
         before: &Snapshot,
         serial: u64,
         still_lost: &BTreeSet<String>,
-        stored: &mut SignedModules,
+        signed_modules: &mut SignedModules,
     ) {
         for (name, old) in &before.modules {
-            if stored.contains_key(name) || still_lost.contains(name) {
+            if signed_modules.contains_key(name) || still_lost.contains(name) {
                 continue;
             }
 
             let machines: BTreeSet<_> = old.machines().into_iter().cloned().collect();
             let mut module = ModuleRevisions::clone(old);
             module.sign(name, old, &self.broker.controller, serial, &machines);
-            stored.insert(name.clone(), (module, before.rollouts(name)));
+            signed_modules.insert(name.clone(), (module, before.rollouts(name)));
         }
     }
 
@@ -205,27 +207,27 @@ impl Operator {
         change: Change,
         modules: BTreeMap<String, ModuleChange>,
         warnings: Vec<String>,
-    ) -> Result<Declared, MeshError> {
-        let mut done = Declared { after: change.after, warnings, ..Declared::default() };
+    ) -> Result<ChangeOutcome, MeshError> {
+        let mut done = ChangeOutcome { after: change.after, warnings, ..ChangeOutcome::default() };
         for (name, module) in modules.into_iter().filter(|(_, module)| !module.named.is_empty()) {
-            let scope = Scope { only: Some(module.named), is_forced: change.at_once };
+            let scope = EntryScope { only: Some(module.named), is_forced: change.at_once };
             let written = deliver(&self.connections, &self.store, &name, &scope).await?;
             let changed: BTreeSet<String> =
-                module.changed.into_keys().chain(module.decided.clone()).collect();
-            done.decided.insert(name.clone(), module.decided);
+                module.changed.into_keys().chain(module.removal_choice_machines.clone()).collect();
+            done.removal_choice_machines.insert(name.clone(), module.removal_choice_machines);
             done.updated.extend(changed.difference(&module.staged).cloned().chain(written));
             for (affected, nodes) in module.collectors.into_iter().chain([(name.clone(), changed.clone())]) {
                 done.affected.entry(affected).or_default().extend(nodes);
             }
             done.changed.insert(name.clone(), changed);
 
-            if !module.unstaged.is_empty() {
-                let names = machine_names(&Vec::from_iter(module.unstaged));
+            if !module.removed_at_once.is_empty() {
+                let names = machine_names(&Vec::from_iter(module.removed_at_once));
                 done.warnings
                     .push(format!("the module {name} is removed at once, without a rollout, on {names}"));
             }
 
-            if module.is_started
+            if module.starts_rollout
                 && let Some(rollout) = module.rollouts.last
             {
                 // A limit in percent refers to the machines that have the module and are online.
@@ -281,19 +283,19 @@ impl Operator {
         module: &ModuleChange,
         secrets: &[(String, SecretValue)],
     ) -> Option<TextId> {
-        let own: BTreeMap<_, _> = secrets
+        let secret_digests: BTreeMap<_, _> = secrets
             .iter()
             .filter(|(secret, _)| secret.split('/').nth(1) == Some(name))
             .map(|(secret, value)| (secret, Digest::of(value.expose()).hex()))
             .collect();
-        let revision = module.revisions.revision(module.rollouts.side()).id();
-        let key = self.broker.key(&format!("fingerprint {:x} {own:?}", revision.0));
-        (!own.is_empty()).then(|| TextId::of(key.public().to_string()))
+        let revision = module.revisions.revision(module.rollouts.declared_side()).id();
+        let key = self.broker.derived_key(&format!("fingerprint {:x} {secret_digests:?}", revision.0));
+        (!secret_digests.is_empty()).then(|| TextId::of(key.public().to_string()))
     }
 
-    /// Stores the fingerprint in the rollout with this ID. The combination is being tried again, so it leaves
-    /// the list `rejected`. It is put back if that rollout has been rolled back meanwhile.
-    pub(crate) async fn note_fingerprint(
+    /// Stores the fingerprint in the rollout with this ID. The combination is being tried again, so it is no
+    /// longer rejected, unless that rollout has been rolled back meanwhile.
+    pub(crate) async fn store_fingerprint(
         &self,
         module: &str,
         id: Option<&str>,
@@ -303,7 +305,7 @@ impl Operator {
             rollouts.rejected.retain(|known| *known != fingerprint);
             if let Some(last) = rollouts.last.as_mut().filter(|last| Some(last.id.as_str()) == id) {
                 last.fingerprint = Some(fingerprint);
-                if last.state.is_undone() {
+                if last.state.is_rollback() {
                     rollouts.rejected.insert(0, fingerprint);
                 }
             }
@@ -320,18 +322,18 @@ fn machines_to_sign_again(
     old: &ModuleRevisions,
     signs_all: bool,
 ) -> BTreeSet<String> {
-    let mut machines = module.decided.clone();
+    let mut machines = module.removal_choice_machines.clone();
     for (node, settings) in &module.named {
         if change.at_once && settings.contains(PLAN) {
             machines.insert(node.clone());
         }
     }
 
-    // `Side::Undo` has the plans for a rollback of the last rollout, with the highest serial number. A
-    // machine may have received that plan, and would refuse the lower numbers if a new rollout reused them.
-    let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
+    // The plans for a rollback of the last rollout have the highest serial number. A machine may have
+    // received its plan, and would refuse the lower numbers if a new rollout reused them.
+    let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Rollback).plan_of(node);
     for node in old.machines() {
-        if signs_all || (module.is_started && differs(node)) {
+        if signs_all || (module.starts_rollout && differs(node)) {
             machines.insert(node.clone());
         }
     }
@@ -356,13 +358,14 @@ fn check_limits(change: &Change, modules: &BTreeMap<String, ModuleChange>) -> Re
         }
     }
 
-    let is_long = |(_, values): &(_, &BTreeMap<_, String>)| values.values().any(|text| text.len() > MAX_TEXT);
+    let is_long =
+        |(_, values): &(_, &BTreeMap<_, String>)| values.values().any(|text| text.len() > MAX_SETTING_BYTES);
     let Some((ModuleSetting { module, config }, _)) = change.after.values.iter().find(is_long) else {
         return Ok(());
     };
 
     let what = config.as_ref().map_or_else(|| "the plan".to_owned(), |name| format!("the value {name}"));
     Err(MeshError::refused(format!(
-        "{what} of {module} is larger than {MAX_TEXT} bytes: move the content into a template"
+        "{what} of {module} is larger than {MAX_SETTING_BYTES} bytes: move the content into a template"
     )))
 }

@@ -56,12 +56,13 @@ impl<'a> StoredPlans<'a> {
         default: JinjaRules,
     ) -> Result<ModuleFile, MeshError> {
         let mut module = module.clone();
-        let open = std::mem::take(&mut module.without_rules);
-        let has_choice = self.in_use.iter().any(|rules| *rules != default);
-        let replaced = if has_choice { self.replaced(target, machines) } else { Vec::new() };
+        let paths_without_rules = std::mem::take(&mut module.without_rules);
+        let uses_other_rules = self.in_use.iter().any(|rules| *rules != default);
+        let replaced_plans =
+            if uses_other_rules { self.replaced_plans(target, machines) } else { Vec::new() };
 
-        for file in module.contents.files.iter_mut().filter(|file| open.contains(&file.path)) {
-            let mut found = rules_in(replaced.iter().copied(), file);
+        for file in module.contents.files.iter_mut().filter(|file| paths_without_rules.contains(&file.path)) {
+            let mut found = rules_in(replaced_plans.iter().copied(), file);
             if found.len() > 1 {
                 return Err(MeshError::refused(format!(
                     "{} is rendered with the Jinja rules of version 0.2.0 on only some machines of {target}: \
@@ -71,8 +72,8 @@ impl<'a> StoredPlans<'a> {
                 )));
             }
 
-            // A further machine gets the same file as the others, if they agree.
-            if found.is_empty() && has_choice {
+            // A machine that is new to the module gets the rules of the other machines, if those agree.
+            if found.is_empty() && uses_other_rules {
                 found = rules_in(self.plans.values(), file);
             }
             let agreed = if found.len() == 1 { found.pop_first() } else { None };
@@ -82,7 +83,7 @@ impl<'a> StoredPlans<'a> {
     }
 
     /// A warning for each file that gets other rules than it has on a target with these `machines`.
-    pub(crate) fn switches(
+    pub(crate) fn rule_change_warnings(
         &self,
         module: &ModuleFile,
         target: &str,
@@ -90,13 +91,15 @@ impl<'a> StoredPlans<'a> {
     ) -> Vec<String> {
         let mut warnings = Vec::new();
         for file in &module.contents.files {
-            let (former, name) = match file.jinja_rules() {
+            let (old_rules, name) = match file.jinja_rules() {
                 Some(JinjaRules::Ansible) => (JinjaRules::Earlier, "Ansible"),
                 Some(JinjaRules::Earlier) => (JinjaRules::Ansible, "version 0.2.0"),
                 None => continue,
             };
 
-            if self.uses(former) && rules_in(self.replaced(target, machines), file).contains(&former) {
+            if self.uses(old_rules)
+                && rules_in(self.replaced_plans(target, machines), file).contains(&old_rules)
+            {
                 warnings.push(format!(
                     "{} switches to the Jinja rules of {name}. The preview cannot show the effect on secrets \
                      and on values from providers, so check the filters that the template applies to them",
@@ -108,7 +111,7 @@ impl<'a> StoredPlans<'a> {
     }
 
     /// The target's own plan, or else those that its machines have from other targets.
-    fn replaced(&self, target: &str, machines: &BTreeSet<String>) -> Vec<&Plan> {
+    fn replaced_plans(&self, target: &str, machines: &BTreeSet<String>) -> Vec<&Plan> {
         if let Some(own) = self.plan_of(target) {
             return vec![own];
         }
@@ -150,7 +153,7 @@ pub(crate) struct EarlierJinjaFile {
 impl EarlierJinjaFile {
     pub(crate) fn all_in(declared: &DeclaredState) -> Vec<Self> {
         let mut found = BTreeMap::<_, Vec<_>>::new();
-        for (setting, by_target) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+        for (setting, by_target) in declared.values.iter().filter(|(setting, _)| setting.is_plan()) {
             let stored = StoredPlans::of(declared, &setting.module);
             for target in by_target.keys() {
                 let files = stored.plan_of(target).into_iter().flat_map(|plan| &plan.contents.files);
@@ -169,10 +172,10 @@ impl EarlierJinjaFile {
 
 impl fmt::Display for EarlierJinjaFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (named, others) = self.targets.split_at(self.targets.len().min(MAX_NAMED));
+        let (named, unnamed) = self.targets.split_at(self.targets.len().min(MAX_NAMED));
         write!(out, "the stored plan of {} for {}", self.module, named.join(", "))?;
-        if !others.is_empty() {
-            write!(out, " and {} more", others.len())?;
+        if !unnamed.is_empty() {
+            write!(out, " and {} more", unnamed.len())?;
         }
         write!(out, " renders {} with the earlier Jinja engine of version 0.2.0", self.path)
     }

@@ -17,7 +17,7 @@ use crate::format;
 use crate::signer::SigningNkey;
 
 /// The last settings of a mesh that has left its own broker. They have its revocations.
-const FORMER_SETTINGS: &str = "site.own-broker.json";
+const OWN_BROKER_SETTINGS_BACKUP: &str = "site.own-broker.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum MeshKind {
@@ -49,7 +49,7 @@ impl Site {
         if settings.broker.is_some() {
             let path = self.dir.join(SETTINGS);
             let text = read_bytes(&path, DATA_FILE).map_err(MeshError::read(&path))?;
-            self.replace(&self.dir.join(FORMER_SETTINGS), &text, 0o600)?;
+            self.replace(&self.dir.join(OWN_BROKER_SETTINGS_BACKUP), &text, 0o600)?;
         }
 
         // Each account's file is rewritten with only its private key, which drops the JWT.
@@ -63,12 +63,16 @@ impl Site {
         if service.exists() {
             fs::remove_file(&service).map_err(MeshError::write(&service))?;
         }
-        self.remember(&SiteSettings { broker: None, ..settings })
+        self.save_settings(&SiteSettings { broker: None, ..settings })
     }
 
     /// What [`Self::leave_own_broker`] has kept, or empty settings.
     pub(crate) fn former_settings(&self) -> Result<SiteSettings, MeshError> {
-        format::check_file_up_to(format::SITE_WITH_CA, &self.dir.join(FORMER_SETTINGS), format::MEMBER)?;
-        self.settings_in(FORMER_SETTINGS)
+        format::check_file_up_to(
+            format::SITE_WITH_CA,
+            &self.dir.join(OWN_BROKER_SETTINGS_BACKUP),
+            format::MEMBER,
+        )?;
+        self.settings_in(OWN_BROKER_SETTINGS_BACKUP)
     }
 }

@@ -38,8 +38,8 @@ struct ModuleResources<'a> {
 
 impl<'a> ModuleResources<'a> {
     fn new(snapshot: &'a Snapshot, planned: &'a BTreeMap<String, ModuleChange>, name: &str) -> Self {
-        let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).side()));
-        let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.side()));
+        let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).declared_side()));
+        let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.declared_side()));
         let (revisions, sides): (Vec<&ModuleRevisions>, _) = old.into_iter().chain(new).unzip();
 
         let plans = revisions.iter().flat_map(|revisions| revisions.plans());
@@ -80,22 +80,24 @@ fn sharing_groups<'a>(
 ) -> Vec<BTreeSet<&'a String>> {
     let collectors = changed.values().flat_map(|module| module.collectors.keys());
     let names: BTreeSet<&String> = changed.keys().copied().chain(collectors).collect();
-    let programs: BTreeMap<_, _> =
+    let resources_by_module: BTreeMap<_, _> =
         names.into_iter().map(|name| (name, ModuleResources::new(snapshot, planned, name))).collect();
 
-    let machines: BTreeSet<_> = programs.values().flat_map(ModuleResources::machines).collect();
+    let machines: BTreeSet<_> = resources_by_module.values().flat_map(ModuleResources::machines).collect();
     let mut sharing = BTreeSet::new();
     for node in machines {
-        let mut notifiers = BTreeMap::<&Resource, BTreeSet<&String>>::new();
+        let mut modules_by_resource = BTreeMap::<&Resource, BTreeSet<&String>>::new();
         for (name, module) in changed {
             // A changed item notifies the programs of the modules that collect it.
             let collectors = module.collectors.iter().filter(|(_, nodes)| nodes.contains(node));
             let writers = collectors.map(|(collector, _)| collector).chain([*name]);
-            for program in writers.filter_map(|writer| programs.get(writer)).flat_map(|one| one.on(node)) {
-                notifiers.entry(program).or_default().insert(*name);
+            for resource in
+                writers.filter_map(|writer| resources_by_module.get(writer)).flat_map(|one| one.on(node))
+            {
+                modules_by_resource.entry(resource).or_default().insert(*name);
             }
         }
-        sharing.extend(notifiers.into_values().filter(|modules| modules.len() > 1));
+        sharing.extend(modules_by_resource.into_values().filter(|modules| modules.len() > 1));
     }
 
     let mut groups = Vec::<BTreeSet<&String>>::new();
@@ -108,7 +110,7 @@ fn sharing_groups<'a>(
 
 /// The policy with which a module is rolled out if it is not linked.
 fn own_policy(module: &ModuleChange, has_secrets: bool) -> Option<RolloutPolicy> {
-    if module.is_started {
+    if module.starts_rollout {
         return module.rollouts.last.as_ref().map(|rollout| rollout.policy.clone());
     }
     if !has_secrets {

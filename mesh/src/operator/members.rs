@@ -3,9 +3,6 @@
 //! The broker has a record with the keys of each member. An operator can accept new keys for it or remove it;
 //! both decisions are signed with the controller's key. The records can also be exported to a file, a
 //! [`MemberCache`], and written back when the broker has lost them.
-//!
-//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was restored from
-//! a backup.
 
 use std::collections::BTreeMap;
 
@@ -22,21 +19,25 @@ use super::{MAX_JWT_SECONDS, Operator};
 use crate::broker::BrokerConnection;
 use crate::broker::entries::{get_in_any_format, load, load_all, serial_after};
 use crate::control::members::{
-    ACCESS, Access, AccessList, MemberCache, UNMERGED, dated_members, delete_records, erase, member_key,
-    members, pending_key, restore_member, save_member,
+    ACCESS, Access, AccessList, MemberCache, UNMERGED, delete_records, member_key, members,
+    members_with_join_times, pending_key, purge_member_entry, restore_member, save_member,
 };
-use crate::control::state::{Scope, deliver};
+use crate::control::state::{EntryScope, deliver};
 use crate::error::MeshError;
 
-/// Number of machines that are handled at once.
-const AT_ONCE: usize = 16;
+const CONCURRENT_MACHINES: usize = 16;
 /// How long a revocation outlasts the longest JWT, for a renewal at that moment and for clocks that differ.
 const REVOCATION_MARGIN_SECONDS: i64 = 86_400;
 
 impl Operator {
     /// Signs a decision about a machine's keys, with a higher serial number than the one about its `last`
     /// record.
-    pub(super) fn decide(&self, purpose: &str, request: &JoinRequest, last: Option<&MeshMember>) -> String {
+    pub(super) fn sign_decision(
+        &self,
+        purpose: &str,
+        request: &JoinRequest,
+        last: Option<&MeshMember>,
+    ) -> String {
         let serial = |last: &MeshMember| {
             let signed = [(&last.accepted, purpose::ACCEPT), (&last.removed, purpose::REMOVE)].into_iter();
             let keys = encode(&last.request.keys);
@@ -59,7 +60,7 @@ impl Operator {
         node: &str,
         key: Option<PublicNkey>,
     ) -> Result<PublicNkey, MeshError> {
-        self.catch_up().await?;
+        self.recover_from_restore().await?;
 
         let state = self.connections.state.clone();
         let (pending, _) = load::<JoinRequest>(&state, MEMBERS, &pending_key(node)).await?;
@@ -88,22 +89,22 @@ impl Operator {
 
         // The old keys of a removed machine are revoked too, in case `remove` was interrupted.
         if let Some(old) = member.as_ref().filter(|old| old.request.keys != request.keys) {
-            check_record(node, old)?;
+            check_record_belongs_to(node, old)?;
             self.revoke(std::slice::from_ref(old)).await?;
         }
 
         let key = request.keys.client;
-        let accepted = Some(self.decide(purpose::ACCEPT, &request, member.as_ref()));
+        let accepted = Some(self.sign_decision(purpose::ACCEPT, &request, member.as_ref()));
         let record = MeshMember { request, accepted, removed: None, joined: Some(now().seconds()) };
         save_member(&state, &record, revision).await?;
-        erase(&state, &pending_key(node)).await?;
+        purge_member_entry(&state, &pending_key(node)).await?;
 
         // The machine got nothing new while it was removed.
         let node = node.to_owned();
         let snapshot = self.store.load().await?;
         for (name, module) in snapshot.modules.iter().filter(|(_, module)| module.machines().contains(&node))
         {
-            deliver(&self.connections, &self.store, name, &Scope::machines(module, [&node])).await?;
+            deliver(&self.connections, &self.store, name, &EntryScope::machines(module, [&node])).await?;
         }
         Ok(key)
     }
@@ -111,26 +112,27 @@ impl Operator {
     /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that
     /// had joined.
     pub(crate) async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
-        // The revocation below does the rest of `catch_up`.
+        // Pending revocations are applied together with the revocation below.
         self.wait_for_serve().await?;
         let connections = self.connections.clone();
         let state = &connections.state;
 
         // Marks a member as removed, and returns its record together with the result of saving it.
-        let mark = async |node: &String| loop {
+        let mark_removed = async |node: &String| loop {
             let Some((mut member, revision)) = member_to_remove(state, node).await? else {
                 return Ok::<_, MeshError>(None);
             };
 
-            check_record(node, &member)?;
-            member.removed = Some(self.decide(purpose::REMOVE, &member.request, Some(&member)));
+            check_record_belongs_to(node, &member)?;
+            member.removed = Some(self.sign_decision(purpose::REMOVE, &member.request, Some(&member)));
             match save_member(state, &member, revision).await {
                 Err(MeshError::Changed(_)) => {}
                 saved => return Ok(Some((member, saved))),
             }
         };
 
-        let marked: Vec<_> = stream::iter(nodes).map(mark).buffered(AT_ONCE).collect().await;
+        let marked: Vec<_> =
+            stream::iter(nodes).map(mark_removed).buffered(CONCURRENT_MACHINES).collect().await;
         let members: Vec<_> = marked.iter().flatten().flatten().map(|(member, _)| member.clone()).collect();
 
         // Revoke the keys before any error is returned. Otherwise a machine could prevent its removal by
@@ -142,7 +144,7 @@ impl Operator {
         };
         stream::iter(&members)
             .map(|member| delete_records(&connections, member.node()))
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENT_MACHINES)
             .try_collect::<()>()
             .await?;
         for result in marked {
@@ -180,13 +182,11 @@ impl Operator {
         let stored: BTreeMap<_, _> =
             members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
 
-        // `decided` is the serial number of the operator's last decision. Anybody may have edited the file,
-        // so a record needs such a decision or a valid proof.
+        // Anybody may have edited the file, so a record needs an operator's signed decision or a valid proof.
         let is_lost = |member: &&MeshMember| {
-            stored
-                .get(member.node())
-                .is_none_or(|stored| member_cache.decided(member) > member_cache.decided(stored))
-                && member_cache.is_proven(member, &self.broker.settings.trust)
+            stored.get(member.node()).is_none_or(|stored| {
+                member_cache.last_decision_serial(member) > member_cache.last_decision_serial(stored)
+            }) && member_cache.is_proven(member, &self.broker.settings.trust)
         };
         Ok(member_cache.members.values().filter(is_lost).collect())
     }
@@ -201,17 +201,17 @@ impl Operator {
         let state = &self.connections.state;
         let restoring = stream::iter(self.lost_members(member_cache).await?)
             .map(|member| restore_member(state, self.store.pin, member));
-        let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
+        let restored: Vec<bool> = restoring.buffer_unordered(CONCURRENT_MACHINES).try_collect().await?;
 
-        let kept: Vec<_> = member_cache.access.iter().map(|(access, _)| &access.list).collect();
+        let exported_lists: Vec<_> = member_cache.access.iter().map(|(access, _)| &access.list).collect();
         let current =
             load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &[self.store.pin]));
-        let has_all_revocations = kept
+        let has_all_revocations = exported_lists
             .iter()
             .all(|list| current.as_ref().is_some_and(|current| current.list.covers(list, now().seconds())));
         if !has_all_revocations {
             let merge = |list: &mut AccessList| {
-                for exported in &kept {
+                for exported in &exported_lists {
                     list.merge(exported);
                 }
             };
@@ -219,7 +219,7 @@ impl Operator {
         }
 
         // Other machines may have joined under these names while the broker had lost them.
-        self.revoke_leftovers().await?;
+        self.apply_pending_revocations().await?;
         Ok(restored.into_iter().filter(|was_written| *was_written).count())
     }
 
@@ -238,7 +238,7 @@ impl Operator {
             member_cache.offer_access(signed);
         }
 
-        let stored = dated_members(state).await?;
+        let stored = members_with_join_times(state).await?;
         let lost = self.lost_members(earlier).await?;
         if !lost.is_empty() {
             tracing::warn!(
@@ -279,7 +279,7 @@ async fn member_to_remove(
 
 /// Fails unless the record and its keys belong to this machine. Otherwise, removing a machine could revoke
 /// the keys of somebody else.
-fn check_record(node: &str, member: &MeshMember) -> Result<(), MeshError> {
+fn check_record_belongs_to(node: &str, member: &MeshMember) -> Result<(), MeshError> {
     if member.node() != node || !member.request.has_its_keys() {
         return Err(MeshError::refused(format!(
             "the membership record of {node} was modified on the broker"

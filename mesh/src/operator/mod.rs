@@ -37,7 +37,7 @@ pub use crate::control::archives::{Published, bundle, publish_archive};
 pub(crate) use crate::control::copies::{copy_archives, restore_copies};
 pub use crate::control::members::members;
 pub(crate) use crate::control::serve_settings::{MAX_JWT_SECONDS, ServeSettings};
-pub(crate) use crate::control::setup::{PreparedStore, prepare_service};
+pub(crate) use crate::control::setup::{PreparedStore, create_missing_stores};
 pub use crate::control::setup::{prepare, register};
 pub(crate) use assign::{
     AssignResult, assign_with, assigned_plans, check_assignment, check_names, encode_assignment, paths,
@@ -49,7 +49,7 @@ pub(crate) use certificates::{
     BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, TlsRequest,
 };
 pub(crate) use change::{Change, ChangeOrigin, ModuleChange};
-pub(crate) use declare::{Declared, StartedRollout};
+pub(crate) use declare::{ChangeOutcome, StartedRollout};
 pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};
 pub(crate) use kind::MeshKind;
 pub(crate) use migrate::{SignedAgain, sign_again};

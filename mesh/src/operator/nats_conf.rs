@@ -14,14 +14,14 @@ use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use serde_json::{Value, json};
 
 use super::OwnBroker;
-use super::broker::{ACCOUNTS, LONG_AGO, jwt};
+use super::broker::{FIXED_ISSUE_TIME, NATS_ACCOUNTS, jwt};
 use super::certificates::{CA_CERTIFICATE, tls_settings};
 use crate::broker::{is_local, wants_tls};
 use crate::error::MeshError;
 
 /// The brokers of a cluster reach each other at their ports plus this.
 const ROUTE_OFFSET: u16 = 2_000;
-const SINGLE: &str = "nats.conf";
+const SINGLE_BROKER_FILE: &str = "nats.conf";
 const DEFAULT_PORT: u16 = 4222;
 
 /// The host and the port of each address.
@@ -46,7 +46,7 @@ impl OwnBroker {
     /// The file of each broker.
     pub(crate) fn configurations(&self) -> Vec<PathBuf> {
         match Self::broker_count(&self.servers) {
-            1 => vec![self.site.dir.join(SINGLE)],
+            1 => vec![self.site.dir.join(SINGLE_BROKER_FILE)],
             count => (1..=count).map(|number| self.site.dir.join(format!("nats-{number}.conf"))).collect(),
         }
     }
@@ -62,7 +62,7 @@ impl OwnBroker {
         }
 
         let lacks = |path: &PathBuf| {
-            !path.ends_with(SINGLE)
+            !path.ends_with(SINGLE_BROKER_FILE)
                 && read_any_text(path, DATA_FILE)
                     .is_ok_and(|text| !needed.iter().all(|part| text.contains(part)))
         };
@@ -73,7 +73,7 @@ impl OwnBroker {
     /// `nats.conf`, which has what all brokers of a cluster share.
     pub(super) fn write_configurations(&self) -> Result<PathBuf, MeshError> {
         let dir = std::path::absolute(&self.site.dir).map_err(MeshError::read(&self.site.dir))?;
-        let single = self.site.dir.join(SINGLE);
+        let single = self.site.dir.join(SINGLE_BROKER_FILE);
 
         for (path, number) in self.configurations().into_iter().zip(1..) {
             if path != single {
@@ -107,10 +107,10 @@ impl OwnBroker {
 
     /// The lines that say whom the broker trusts, and the first JWTs of its accounts.
     ///
-    /// `issued` dates the latter. A broker keeps the latest JWT of an account, so one from `LONG_AGO` never
-    /// replaces what it has received since, while those for a new key need a later time.
-    fn trust(&self, issued: i64) -> Vec<(String, String)> {
-        let operator = self.key("operator");
+    /// A broker keeps the latest JWT of an account, so one from `FIXED_ISSUE_TIME` never replaces what it has
+    /// received since, while those for a new key need a later time.
+    fn trust_lines(&self, issued_at: i64) -> Vec<(String, String)> {
+        let operator = self.derived_key("operator");
         let system = self.account_id("system");
 
         let mut nats = json!({"type": "operator", "version": 2, "system_account": system});
@@ -121,25 +121,25 @@ impl OwnBroker {
             nats.insert("strict_signing_key_usage".to_owned(), true.into());
             nats.insert(
                 "signing_keys".to_owned(),
-                json!([self.key("accounts").public_as(KeyPairType::Operator)]),
+                json!([self.derived_key("accounts").public_as(KeyPairType::Operator)]),
             );
         }
         let subject = operator.public_as(KeyPairType::Operator);
-        let claims = json!({"name": "mesh", "sub": subject, "iat": LONG_AGO, "nats": nats});
+        let claims = json!({"name": "mesh", "sub": subject, "iat": FIXED_ISSUE_TIME, "nats": nats});
 
         let mut lines = vec![("operator".to_owned(), jwt(&operator, KeyPairType::Operator, claims))];
-        lines.extend(ACCOUNTS.map(|name| (self.account_id(name), self.account(name, issued))));
+        lines.extend(NATS_ACCOUNTS.map(|name| (self.account_id(name), self.account_jwt(name, issued_at))));
         lines
     }
 
     /// Makes the existing files trust the controller's new key.
     pub(super) fn rewrite_trust(&self) -> Result<(), MeshError> {
-        let trust = self.trust(self.settings.access.updated);
+        let trust_lines = self.trust_lines(self.settings.access.updated);
         let password = format!("  authorization {{ user: route, password: {} }}", self.route_password());
 
         let rewrite = |line: &str| {
             let name = line.split(':').next().unwrap_or_default();
-            if let Some((_, value)) = trust.iter().find(|(key, _)| key == name.trim()) {
+            if let Some((_, value)) = trust_lines.iter().find(|(key, _)| key == name.trim()) {
                 format!("{name}: {value}\n")
             } else if line.starts_with("  authorization { user: route") {
                 format!("{password}\n")
@@ -152,10 +152,10 @@ impl OwnBroker {
             }
         };
 
-        for path in self.configurations().into_iter().chain([self.site.dir.join(SINGLE)]) {
+        for path in self.configurations().into_iter().chain([self.site.dir.join(SINGLE_BROKER_FILE)]) {
             // The broker accepts any bytes in a comment, and these are kept.
             let text = lossless(&std::fs::read(&path).map_err(MeshError::read(&path))?);
-            let mode = if path.ends_with(SINGLE) { 0o644 } else { 0o600 };
+            let mode = if path.ends_with(SINGLE_BROKER_FILE) { 0o644 } else { 0o600 };
             self.site.replace(
                 &path,
                 &Encoding::Bytes.encode(&text.lines().map(rewrite).collect::<String>()),
@@ -166,7 +166,7 @@ impl OwnBroker {
     }
 
     fn route_password(&self) -> String {
-        format!("r{}", Digest::of(self.key("routes").expose()).hex())
+        format!("r{}", Digest::of(self.derived_key("routes").expose()).hex())
     }
 
     /// `number` is that of a cluster's broker, from 1.
@@ -221,10 +221,11 @@ impl OwnBroker {
         }
 
         // The operator's JWT comes first, and those of the accounts follow in `resolver_preload`.
-        let mut trust = self.trust(LONG_AGO).into_iter().map(|(name, value)| format!("{name}: {value}"));
-        lines.extend(trust.next());
+        let mut trust_lines =
+            self.trust_lines(FIXED_ISSUE_TIME).into_iter().map(|(name, value)| format!("{name}: {value}"));
+        lines.extend(trust_lines.next());
         lines.push(format!("system_account: {}\nresolver_preload {{", self.account_id("system")));
-        lines.extend(trust.map(|line| format!("  {line}")));
+        lines.extend(trust_lines.map(|line| format!("  {line}")));
         lines.join("\n") + "\n}\n"
     }
 }

@@ -13,14 +13,15 @@ use crate::control::state::Snapshot;
 use crate::error::MeshError;
 
 impl Operator {
-    pub(crate) async fn check_staging(
+    pub(crate) async fn check_rollout_support(
         &self,
         modules: &BTreeMap<String, ModuleChange>,
     ) -> Result<(), MeshError> {
         let needs_current_serve = |module: &ModuleChange| {
             let is_default = module.rollouts.active().is_some_and(|active| active.policy.is_default);
-            let has_first = module.staged.iter().any(|node| module.revisions.is_newly_assigned(node));
-            module.is_started && (is_default || has_first)
+            let stages_first_assignment =
+                module.staged.iter().any(|node| module.revisions.is_newly_assigned(node));
+            module.starts_rollout && (is_default || stages_first_assignment)
         };
 
         match modules.iter().find(|(_, module)| needs_current_serve(module)) {
@@ -29,8 +30,8 @@ impl Operator {
         }
     }
 
-    /// The same for secrets that are set or deleted without `--now`.
-    pub(crate) async fn check_secret_staging(&self, names: &[&str]) -> Result<(), MeshError> {
+    /// Checks secrets that are set or deleted without `--now`.
+    pub(crate) async fn check_secret_rollout_support(&self, names: &[&str]) -> Result<(), MeshError> {
         if names.is_empty() {
             return Ok(());
         }
@@ -53,7 +54,7 @@ impl Operator {
     }
 }
 
-/// Whether the default policy stages this secret on some machine. That of a single machine is never staged.
+/// Whether the default policy stages this secret on some machine. A single machine's secret is never staged.
 fn has_default_policy(snapshot: &Snapshot, name: &str) -> bool {
     let is_for_one_machine = split_target(name).1.is_some() && group_of(name).is_none();
     let secret = StagedSecret { name: name.to_owned(), version: 0 };

@@ -49,12 +49,12 @@ enum Requirement {
 }
 
 impl Requirement {
-    /// `is_moved` says whether another module of the machine has a path after the change.
+    /// A path that another module of the machine has after the change is not removed.
     fn of(
         old: Option<&Plan>,
         new: Option<&Plan>,
         removal: Removal,
-        is_moved: impl Fn(&str) -> bool,
+        is_in_other_module: impl Fn(&str) -> bool,
     ) -> Option<Self> {
         if new.is_some_and(|plan| !plan.contents.paths.is_empty()) {
             return Some(Self::PathsWithoutContent);
@@ -71,7 +71,7 @@ impl Requirement {
                 let mut differing =
                     old.write_modes().filter(|(_, write)| skips_action || **write == WriteMode::Owned);
                 differing
-                    .any(|(path, _)| !kept.contains(path) && !is_moved(path))
+                    .any(|(path, _)| !kept.contains(path) && !is_in_other_module(path))
                     .then_some(Self::SafeRemoval)
             }
         }
@@ -142,23 +142,28 @@ fn requirements<'a>(
 ) -> Requirements<'a> {
     let after = modules
         .iter()
-        .map(|(name, module)| (name, ModulePlans::new(&module.revisions, module.rollouts.side())));
+        .map(|(name, module)| (name, ModulePlans::new(&module.revisions, module.rollouts.declared_side())));
     let after: BTreeMap<_, _> = after.collect();
 
     let mut required = Requirements::new();
     for (name, module) in modules {
-        let old = before.modules.get(name).map(|old| ModulePlans::new(old, before.rollouts(name).side()));
+        let old =
+            before.modules.get(name).map(|old| ModulePlans::new(old, before.rollouts(name).declared_side()));
         let sent = if change.at_once { &module.named } else { &module.changed };
         let with_plan = sent.iter().filter(|(_, settings)| settings.contains(PLAN)).map(|(node, _)| node);
 
-        for node in with_plan.chain(&module.decided) {
-            let is_moved = |path: &str| {
-                after.values().filter_map(|plans| plans.on(node)).flat_map(Plan::paths).any(|own| own == path)
+        for node in with_plan.chain(&module.removal_choice_machines) {
+            let is_in_other_module = |path: &str| {
+                after
+                    .values()
+                    .filter_map(|plans| plans.on(node))
+                    .flat_map(Plan::paths)
+                    .any(|other_path| other_path == path)
             };
             let old = old.as_ref().and_then(|plans| plans.on(node));
             let new = after.get(name).and_then(|plans| plans.on(node));
 
-            if let Some(requirement) = Requirement::of(old, new, change.removal, is_moved) {
+            if let Some(requirement) = Requirement::of(old, new, change.removal, is_in_other_module) {
                 required.entry((name, requirement)).or_default().insert(node.clone());
             }
         }
@@ -204,7 +209,8 @@ impl Operator {
     }
 }
 
-/// The same for one assignment in a mesh with a fixed list of users, where only reports show a machine's release.
+/// Refuses an assignment that the machine would get wrong, in a mesh with a fixed list of users, where only
+/// reports show its release.
 pub(super) async fn check_reported_support(
     connection: &BrokerConnection,
     node: &str,

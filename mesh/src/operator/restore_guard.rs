@@ -20,7 +20,7 @@ use crate::error::MeshError;
 
 /// What a command does to one module.
 #[derive(Debug, Default)]
-struct ModuleInputs<'a> {
+struct CommandEffect<'a> {
     /// Machines that have the module afterwards get its plan or values.
     is_delivered: bool,
     /// The operator has chosen its revision with a directory.
@@ -29,18 +29,18 @@ struct ModuleInputs<'a> {
     secrets: BTreeSet<&'a str>,
 }
 
-impl<'a> ModuleInputs<'a> {
+impl<'a> CommandEffect<'a> {
     fn of_change(change: &'a Change, before: &Snapshot, name: &str, module: Option<&ModuleChange>) -> Self {
         let secrets = change.given_secrets.iter().map(String::as_str).collect();
-        let stored = module.filter(|module| module.is_new || change.at_once);
+        let stored = module.filter(|module| module.needs_storing || change.at_once);
         let Some(module) = stored.filter(|_| change.origin != ChangeOrigin::Unassign) else {
             return Self { secrets, ..Self::default() };
         };
 
         // A directory names all settings, but only `--now` writes those that stay the same.
-        let is_in_directory = change.whole.contains(name);
+        let is_in_directory = change.modules_given_in_full.contains(name);
         let written = if is_in_directory && !change.at_once { &module.changed } else { &module.named };
-        let declared = module.revisions.revision(module.rollouts.side());
+        let declared = module.revisions.revision(module.rollouts.declared_side());
         let is_delivered = written.keys().any(|node| declared.plan_of(node).is_some());
 
         let differs_from_backup =
@@ -58,12 +58,13 @@ impl<'a> ModuleInputs<'a> {
             return None;
         }
 
-        // No machine gets the older value of a withheld secret, so it only has to accompany its revision.
+        // No machine gets the older value of a withheld secret, so that secret only has to be set again if
+        // its revision is lost too.
         let is_missing = |name: &&String| {
             let is_needed = loss.has_lost_revision || !loss.withheld.contains(*name);
-            is_needed && is_for_several(name) && !self.secrets.contains(name.as_str())
+            is_needed && is_for_several_machines(name) && !self.secrets.contains(name.as_str())
         };
-        let (missing, others): (Vec<_>, Vec<_>) =
+        let (missing, other_lost): (Vec<_>, Vec<_>) =
             loss.secrets.iter().filter(|name| is_used(name)).partition(is_missing);
 
         let what = if loss.has_lost_revision && !self.replaces_revision {
@@ -75,7 +76,7 @@ impl<'a> ModuleInputs<'a> {
         };
 
         // The command has room for only a few names, so the missing ones come first.
-        let names: Vec<String> = missing.into_iter().chain(others).cloned().collect();
+        let names: Vec<String> = missing.into_iter().chain(other_lost).cloned().collect();
         let command = if names.is_empty() { APPLY_NOW.to_owned() } else { set_again_command(&names) };
         let machines = Vec::from_iter(loss.machines.clone());
         let reporter = if machines.is_empty() { "the vault".to_owned() } else { machine_names(&machines) };
@@ -93,7 +94,7 @@ fn has_other_settings(before: &DeclaredState, after: &DeclaredState, module: &st
     settings.filter(|setting| setting.module == module).any(|setting| {
         let old = before.values.get(setting);
         let new = after.values.get(setting);
-        if setting.config.is_some() {
+        if !setting.is_plan() {
             return old != new;
         }
         new.into_iter().flatten().any(|(target, plan)| old.and_then(|old| old.get(target)) != Some(plan))
@@ -101,7 +102,7 @@ fn has_other_settings(before: &DeclaredState, after: &DeclaredState, module: &st
 }
 
 /// The secret of a single machine reaches no other, and that machine refuses the older value by itself.
-fn is_for_several(name: &str) -> bool {
+fn is_for_several_machines(name: &str) -> bool {
     split_target(name).1.is_none() || group_of(name).is_some()
 }
 
@@ -121,7 +122,7 @@ pub(crate) fn check_secret_losses(
         let delivers =
             |name: &&str| !is_deletion || (split_target(name).1.is_some() && !loss.secrets.contains(*name));
         let secrets = names.iter().copied().filter(delivers).collect();
-        ModuleInputs { secrets, ..ModuleInputs::default() }.refusal(module, loss, |_| true)
+        CommandEffect { secrets, ..CommandEffect::default() }.refusal(module, loss, |_| true)
     };
     refuse_any(losses.iter().filter_map(refusal).collect())
 }
@@ -129,14 +130,14 @@ pub(crate) fn check_secret_losses(
 impl Operator {
     /// Call this before anything of the change is stored, in the vault or on the broker. Returns the modules
     /// whose revision stays lost, and whose history must therefore stay as it is.
-    pub(crate) async fn check_restored(
+    pub(crate) async fn check_restore_losses(
         &self,
         before: &Snapshot,
         change: &Change,
         planned: &BTreeMap<String, ModuleChange>,
     ) -> Result<BTreeSet<String>, MeshError> {
-        let stored = planned.iter().filter(|(_, module)| module.is_new || change.at_once);
-        let signed_again = before.modules.keys().filter(|_| self.may_be_old(before));
+        let stored = planned.iter().filter(|(_, module)| module.needs_storing || change.at_once);
+        let signed_again = before.modules.keys().filter(|_| self.may_have_lost_state(before));
         let with_secrets = change.given_secrets.iter().map(|name| module_of(name));
         let modules =
             stored.map(|(name, _)| name).chain(signed_again).map(String::as_str).chain(with_secrets);
@@ -144,9 +145,9 @@ impl Operator {
         let mut faults = Vec::new();
         let mut still_lost = BTreeSet::new();
         for (name, loss) in self.losses_of(before, modules).await? {
-            let inputs = ModuleInputs::of_change(change, before, &name, planned.get(&name));
+            let inputs = CommandEffect::of_change(change, before, &name, planned.get(&name));
             let readers = SecretReaders::new(&change.after);
-            faults.extend(inputs.refusal(&name, &loss, |secret| readers.fault(secret).is_none()));
+            faults.extend(inputs.refusal(&name, &loss, |secret| readers.why_unused(secret).is_none()));
 
             if loss.has_lost_revision && !inputs.replaces_revision {
                 still_lost.insert(name);
@@ -155,8 +156,8 @@ impl Operator {
         refuse_any(faults).map(|()| still_lost)
     }
 
-    /// The same for a command that only sets these secrets, or only deletes them.
-    pub(crate) async fn check_restored_secrets(
+    /// Checks a command that only sets these secrets, or only deletes them.
+    pub(crate) async fn check_secret_restore_losses(
         &self,
         names: &[&str],
         is_deletion: bool,
@@ -182,7 +183,7 @@ impl Operator {
             .map(|name| (*name).to_owned())
             .collect();
         if !unknown.is_empty() {
-            let asks_serve = !self.has_missed_serve.get();
+            let asks_serve = !self.has_given_up_on_serve.get();
             let mut found = module_losses(&self.connections, &self.store, &unknown, asks_serve).await?;
             for name in unknown {
                 let loss = found.remove(&name);
@@ -209,12 +210,12 @@ mod tests {
 
     #[test]
     fn change_must_bring_back_all_that_is_lost() {
-        let value = || ModuleInputs { is_delivered: true, ..ModuleInputs::default() };
-        let set = |names: &[&'static str]| ModuleInputs {
+        let value = || CommandEffect { is_delivered: true, ..CommandEffect::default() };
+        let set = |names: &[&'static str]| CommandEffect {
             secrets: names.iter().copied().collect(),
-            ..ModuleInputs::default()
+            ..CommandEffect::default()
         };
-        let directory = |names| ModuleInputs { is_delivered: true, replaces_revision: true, ..set(names) };
+        let directory = |names| CommandEffect { is_delivered: true, replaces_revision: true, ..set(names) };
 
         let secrets = |names: &[&str]| ModuleLoss {
             secrets: names.iter().map(|name| (*name).to_owned()).collect(),
@@ -224,7 +225,7 @@ mod tests {
         let withheld = |loss: ModuleLoss| ModuleLoss { withheld: loss.secrets.clone(), ..loss };
 
         for (why, inputs, loss, lacking) in [
-            ("a removal", ModuleInputs::default(), revision(&[KEY]), None),
+            ("a removal", CommandEffect::default(), revision(&[KEY]), None),
             ("another module's secret", set(&["own/db/key"]), revision(&[KEY]), None),
             ("a value after a lost revision", value(), revision(&[]), Some("values")),
             ("a routine secret", set(&[CERT]), revision(&[]), Some("values")),

@@ -67,7 +67,7 @@ impl<'a> ScopedPlans<'a> {
     }
 
     /// The plan with the groups that a machine has until its turn in a rollout.
-    fn until_turn(&mut self, id: TextId, node: &str) -> TextId {
+    fn plan_before_turn(&mut self, id: TextId, node: &str) -> TextId {
         let targets = if self.facts(id).stages_groups { self.before } else { self.after };
         self.with_groups(id, targets, node)
     }
@@ -88,15 +88,15 @@ impl<'a> ScopedPlans<'a> {
         old: &mut Inputs,
         new: &mut Inputs,
     ) {
-        let is_kept = old.get(PLAN) == current.as_ref() && new.get(PLAN) == current.as_ref();
-        if is_kept {
+        let is_unchanged = old.get(PLAN) == current.as_ref() && new.get(PLAN) == current.as_ref();
+        if is_unchanged {
             return;
         }
 
-        // The caller takes a difference between `old` and `new` for a change. So `old` only gets the former
+        // The caller treats a difference between `old` and `new` as a change. So `old` only gets the previous
         // groups if new ones need a rollout.
         if let Some(plan) = old.get_mut(PLAN) {
-            *plan = self.until_turn(*plan, node);
+            *plan = self.plan_before_turn(*plan, node);
         }
         self.add_scope(node, new);
     }
@@ -137,15 +137,15 @@ impl<'a> ScopedPlans<'a> {
             return None;
         }
 
-        let regrouped = self.until_turn(plan, node);
+        let regrouped = self.plan_before_turn(plan, node);
         if regrouped == plan {
             return None;
         }
 
         // While a machine has the values of its former groups, it keeps these groups. Otherwise a secret that
         // is set for a new one later would be combined with those values.
-        let mut moved = self.after.resolve(values, node);
-        moved.insert(PLAN.to_owned(), plan);
-        (!facts.has_scope || moved == *inputs).then_some(regrouped)
+        let mut inputs_with_new_groups = self.after.resolve(values, node);
+        inputs_with_new_groups.insert(PLAN.to_owned(), plan);
+        (!facts.has_scope || inputs_with_new_groups == *inputs).then_some(regrouped)
     }
 }

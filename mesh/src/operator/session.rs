@@ -13,20 +13,20 @@ use quartermaster_mesh_proto::key::{LEADER, REGISTRY, ROLLOUTS};
 use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
 use quartermaster_mesh_proto::restore::ModuleLoss;
 
-use super::{OwnBroker, prepare_service, publish_archive, register};
+use super::{OwnBroker, create_missing_stores, publish_archive, register};
 use crate::broker::auth::Connections;
-use crate::broker::entries::{get, read_entries, serial_after};
+use crate::broker::entries::{get, read_entries};
 use crate::control::members::has_pending_revocations;
 use crate::control::setup::create_provider_bucket;
-use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
+use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, now_ms, read_plan};
 use crate::error::MeshError;
 
 /// How often a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;
-/// How often it asks after the state was written back, while [`RESTORED_LATELY_MS`] lasts.
-const RESTORED_TRIES: usize = 80;
-/// For this long, a `serve` may still bring a newer state than the operator's copy that was written back.
-const RESTORED_LATELY_MS: u64 = 20_000;
+const SERVE_TRIES_AFTER_WRITE_BACK: usize = 80;
+/// For this long after the operator's copy of the state was written back, a `serve` may still bring a newer
+/// state.
+const RECENT_WRITE_BACK_MS: u64 = 20_000;
 const SERVE_PAUSE: Duration = Duration::from_millis(250);
 
 /// What a command connects for.
@@ -42,9 +42,9 @@ pub(crate) struct Operator {
     pub connections: Connections,
     pub store: StateStore,
     /// `serve` answered the last time that the command waited for it.
-    has_met_serve: Cell<bool>,
-    /// The command has given up on `serve`, and doesn't wait for it again.
-    pub(super) has_missed_serve: Cell<bool>,
+    has_serve_answered: Cell<bool>,
+    /// The command doesn't wait for `serve` again.
+    pub(super) has_given_up_on_serve: Cell<bool>,
     /// What a restore has lost of the modules that the command has looked up.
     pub(super) losses: Cell<BTreeMap<String, Option<ModuleLoss>>>,
 }
@@ -52,7 +52,7 @@ pub(crate) struct Operator {
 impl Operator {
     /// Connects. The state of an earlier release or key is converted for a change, and refused for reading.
     pub(crate) async fn connect(broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
-        broker.copy().check()?;
+        broker.state_copy().check()?;
 
         let mut operator = Self::log_in(broker, intent).await?;
         operator.open_state(intent).await?;
@@ -80,8 +80,8 @@ impl Operator {
 
     async fn log_in(mut broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
         let copy = match intent {
-            Intent::Read => broker.copy().read_only(),
-            Intent::Change => broker.copy(),
+            Intent::Read => broker.state_copy().read_only(),
+            Intent::Change => broker.state_copy(),
         };
 
         let connections = broker.connect(intent).await?;
@@ -90,8 +90,8 @@ impl Operator {
             broker,
             connections,
             store,
-            has_met_serve: Cell::new(false),
-            has_missed_serve: Cell::new(false),
+            has_serve_answered: Cell::new(false),
+            has_given_up_on_serve: Cell::new(false),
             losses: Cell::default(),
         })
     }
@@ -108,7 +108,7 @@ impl Operator {
         // Before `serve` answers, it writes back what the broker has lost.
         self.connections.sync_with_serve().await;
         if intent == Intent::Change {
-            self.convert().await?;
+            self.migrate_old_state().await?;
         } else if self.has_old_declaration().await? && !self.store.load().await?.exists() {
             return Err(MeshError::NotConverted);
         }
@@ -117,8 +117,8 @@ impl Operator {
 
     /// Fails if the declaration is still signed with the controller's former key.
     async fn check_signing_key(&self) -> Result<(), MeshError> {
-        let is_replaced = self.broker.settings.former.is_some();
-        if is_replaced && matches!(self.store.load().await, Err(MeshError::Refused(_))) {
+        let is_key_replaced = self.broker.settings.former.is_some();
+        if is_key_replaced && matches!(self.store.load().await, Err(MeshError::Refused(_))) {
             return Err(MeshError::refused(
                 "the mesh's state is not yet signed with the new controller key: run `quartermaster-mesh init`",
             ));
@@ -128,7 +128,7 @@ impl Operator {
 
     /// Creates what the modules of a declaration need: these archives of templates, the registry, and a
     /// bucket for each provider.
-    pub(crate) async fn prepare_for(
+    pub(crate) async fn create_prerequisites(
         &self,
         declared: &DeclaredState,
         archives: &BTreeMap<String, Vec<u8>>,
@@ -138,10 +138,10 @@ impl Operator {
             publish_archive(mesh, name, bytes.clone()).await?;
         }
 
-        let box_key = self.missing_box_key().await?;
+        let box_key = self.box_key_unless_registered().await?;
         register(mesh, &self.broker.controller, box_key.as_deref(), false).await?;
 
-        for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+        for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.is_plan()) {
             let is_provider = plans
                 .values()
                 .filter_map(|text| read_plan(text))
@@ -153,49 +153,48 @@ impl Operator {
             let bucket = create_provider_bucket(mesh, &setting.module).await?;
             if bucket.is_new {
                 // The stream that machines read must copy the new bucket too.
-                prepare_service(&self.connections, self.broker.settings.replicas).await?;
+                create_missing_stores(&self.connections, self.broker.settings.replicas).await?;
             }
         }
         Ok(())
     }
 
-    /// Call this before a change, which must not build on what a restore has left.
-    pub(crate) async fn catch_up(&self) -> Result<(), MeshError> {
+    /// Call this before a change, which must not build on the state of a backup.
+    pub(crate) async fn recover_from_restore(&self) -> Result<(), MeshError> {
         self.wait_for_serve().await?;
-        self.revoke_leftovers().await
+        self.apply_pending_revocations().await
     }
 
     /// Lets `serve` write back what the broker may just have lost.
     pub(crate) async fn wait_for_serve(&self) -> Result<(), MeshError> {
-        if self.has_missed_serve.get() {
+        if self.has_given_up_on_serve.get() {
             return Ok(());
         }
 
-        for tries in 0..RESTORED_TRIES {
-            // Serial numbers are times in milliseconds.
-            let is_restored =
-                serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY_MS);
-            self.has_met_serve.set(self.connections.sync_with_serve().await);
-            if self.has_met_serve.get() {
+        for tries in 0..SERVE_TRIES_AFTER_WRITE_BACK {
+            let is_recently_written_back =
+                now_ms() < self.store.latest().written_back_at_ms().saturating_add(RECENT_WRITE_BACK_MS);
+            self.has_serve_answered.set(self.connections.sync_with_serve().await);
+            if self.has_serve_answered.get() {
                 return Ok(());
             }
 
             // A running `serve` writes the leader's entry. Without one there is none to wait for, unless the
             // broker has lost that entry too.
-            if !is_restored {
+            if !is_recently_written_back {
                 let (leader, _) = get(&self.connections.state, ROLLOUTS, LEADER).await?;
                 if leader.is_none() {
                     return Ok(());
                 }
             }
 
-            if tries >= SERVE_TRIES && !is_restored {
+            if tries >= SERVE_TRIES && !is_recently_written_back {
                 break;
             }
             tokio::time::sleep(SERVE_PAUSE).await;
         }
 
-        let has_warned = self.has_missed_serve.replace(true);
+        let has_warned = self.has_given_up_on_serve.replace(true);
         if !has_warned {
             tracing::warn!(
                 component = "mesh",
@@ -209,7 +208,7 @@ impl Operator {
     /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at
     /// any time.
     pub(crate) async fn wait_for_copy(&self) {
-        if self.has_met_serve.get() && !self.connections.sync_with_serve().await {
+        if self.has_serve_answered.get() && !self.connections.sync_with_serve().await {
             tracing::warn!(
                 component = "mesh",
                 "`serve` does not respond, so it may not have saved a backup copy of this change; check that \
@@ -218,36 +217,37 @@ impl Operator {
         }
     }
 
-    /// Whether the brokers may have lost a later state than this one. Call it after [`Self::catch_up`].
-    pub(super) fn may_be_old(&self, state: &Snapshot) -> bool {
-        self.has_missed_serve.get() || state.is_written_back()
+    /// Whether the brokers may have lost a later state than this one. Call it after
+    /// [`Self::recover_from_restore`].
+    pub(super) fn may_have_lost_state(&self, state: &Snapshot) -> bool {
+        self.has_given_up_on_serve.get() || state.is_written_back()
     }
 
     /// Revokes the keys that a restore has let back in. `serve` can't, because the list of revoked keys needs
     /// the controller's signature. An update without an edit is enough to add them.
-    pub(super) async fn revoke_leftovers(&self) -> Result<(), MeshError> {
+    pub(super) async fn apply_pending_revocations(&self) -> Result<(), MeshError> {
         if has_pending_revocations(&self.connections.state).await? {
             self.broker.clone().update(&self.connections.state, |_| {}).await?;
         }
         Ok(())
     }
 
-    /// The directory's copy of the public key with which values are encrypted for the vault, unless the
-    /// registry has one. Another operator may have replaced it.
-    pub(crate) async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
+    /// The directory's copy of the public key with which values are encrypted for the vault. A key in the
+    /// registry is kept, because another operator may have replaced it.
+    pub(crate) async fn box_key_unless_registered(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
         let mut entries = signed.filter_map(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());
-        let has_one =
+        let is_registered =
             entries.any(|entry| matches!(entry.source, ValueSource::Vault(vault) if vault.box_key.is_some()));
 
         let settings = self.broker.site.settings()?;
-        Ok(if has_one { None } else { settings.box_key })
+        Ok(if is_registered { None } else { settings.box_key })
     }
 }
 
 impl OwnBroker {
-    pub(super) fn copy(&self) -> StateCopy {
+    pub(super) fn state_copy(&self) -> StateCopy {
         StateCopy::new(&self.site.dir.join(StateCopy::DIRECTORY))
     }
 }

@@ -25,12 +25,11 @@ use crate::format;
 use crate::signer::SigningNkey;
 
 pub(super) const CONTROLLER: &str = "controller.nk";
-const ACCOUNTS: &str = "accounts";
+const ACCOUNTS_DIRECTORY: &str = "accounts";
 pub(super) const SETTINGS: &str = "site.json";
-const BROKER: &str = "broker.conf";
+const BROKER_FILE: &str = "broker.conf";
 
-/// Accounts that every mesh has.
-pub(super) const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
+pub(super) const COMMON_ACCOUNTS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
 
 /// The site directory. Only the owner can read the keys in it.
 #[derive(Debug, Clone)]
@@ -73,7 +72,7 @@ impl Site {
         let site = Self { dir: dir.to_owned() };
         site.check_format()?;
 
-        let accounts = site.dir.join(ACCOUNTS);
+        let accounts = site.dir.join(ACCOUNTS_DIRECTORY);
         let created = durable::create_private_folder(&accounts);
         created.map_err(MeshError::write(&accounts))?;
 
@@ -81,7 +80,7 @@ impl Site {
         if !controller.exists() {
             site.new_key(&controller)?;
         }
-        for account in ALWAYS {
+        for account in COMMON_ACCOUNTS {
             site.add(&account)?;
         }
         Ok(site)
@@ -100,8 +99,8 @@ impl Site {
     /// with an own broker, it is that of the state on the broker. Earlier releases wrote none, and their
     /// directories need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
-        let known = self.settings().map_or(format::SITE_WITH_CA, |settings| settings.format());
-        Ok(format::check_file_up_to(known, &self.dir.join(SETTINGS), format::MEMBER)?)
+        let highest_format = self.settings().map_or(format::SITE_WITH_CA, |settings| settings.format());
+        Ok(format::check_file_up_to(highest_format, &self.dir.join(SETTINGS), format::MEMBER)?)
     }
 
     pub fn signer(&self) -> Result<SigningNkey, MeshError> {
@@ -122,7 +121,7 @@ impl Site {
         }
     }
 
-    pub(crate) fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
+    pub(crate) fn save_settings(&self, settings: &SiteSettings) -> Result<(), MeshError> {
         let file = format::Versioned { format: settings.format(), content: settings };
         let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
@@ -130,7 +129,7 @@ impl Site {
 
     /// Returns all accounts that have a key in the directory, sorted by name.
     pub fn accounts(&self) -> Result<Vec<Account>, MeshError> {
-        let directory = self.dir.join(ACCOUNTS);
+        let directory = self.dir.join(ACCOUNTS_DIRECTORY);
         let mut names = Vec::new();
         for entry in fs::read_dir(&directory).map_err(MeshError::read(&directory))? {
             let entry = entry.map_err(MeshError::read(&directory))?;
@@ -143,7 +142,7 @@ impl Site {
 
     /// Returns the path for an account's key, whether or not it exists.
     pub fn path_of(&self, account: &Account) -> PathBuf {
-        self.dir.join(ACCOUNTS).join(account.name())
+        self.dir.join(ACCOUNTS_DIRECTORY).join(account.name())
     }
 
     /// Returns the connection settings of an account. Fails if the directory has no valid credentials for it.
@@ -200,7 +199,7 @@ impl Site {
     }
 
     /// Returns the accounts of a node: its client, its engine, its tool runner and the providers on it.
-    pub(crate) fn of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
+    pub(crate) fn accounts_of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
         Ok(self.accounts()?.into_iter().filter(|account| account.node() == Some(machine)).collect())
     }
 
@@ -218,7 +217,7 @@ impl Site {
         };
         let users = self.accounts()?.into_iter().map(user).collect::<Result<Vec<_>, MeshError>>()?;
 
-        let path = self.dir.join(BROKER);
+        let path = self.dir.join(BROKER_FILE);
         let mut text = "# Written by `quartermaster-mesh`. Include this file in the broker's configuration, which must enable jetstream.\n"
             .to_owned()
             + &configuration(&users);
@@ -288,7 +287,7 @@ impl Site {
 pub struct User {
     /// The program that logs in. It determines the permissions.
     pub account: Account,
-    /// Public key for the JWT.
+    /// Public key with which it logs in.
     pub key: PublicNkey,
 }
 
@@ -359,11 +358,11 @@ mod tests {
         let provider = Account::Provider { node: "web1.example".to_owned(), module: "postgres".to_owned() };
         assert!(site.add(&web1()).unwrap() && site.add(&provider).unwrap());
         assert!(!site.add(&web1()).unwrap(), "its key stays");
-        assert_eq!(site.of_machine("web1.example").unwrap(), [provider, web1()]);
+        assert_eq!(site.accounts_of_machine("web1.example").unwrap(), [provider, web1()]);
         let configured = || fs::read_to_string(site.write_broker().unwrap()).unwrap();
         let first = configured();
         assert!(first.contains("# provisioner.web1=2Eexample\n"), "{first}");
-        assert_eq!(mode(&dir.path().join(BROKER)), 0o644);
+        assert_eq!(mode(&dir.path().join(BROKER_FILE)), 0o644);
         site.rotate(&web1()).unwrap();
         assert_ne!(configured(), first);
         assert!(site.remove(&web1()).unwrap() && !site.remove(&web1()).unwrap());
@@ -391,7 +390,7 @@ mod tests {
         let site = Site::create(dir.path()).unwrap();
         assert_eq!(site.settings().unwrap(), SiteSettings::default());
         let settings = SiteSettings { servers: Some("a:4222".to_owned()), ..SiteSettings::default() };
-        site.remember(&settings).unwrap();
+        site.save_settings(&settings).unwrap();
         assert_eq!(site.settings().unwrap(), settings);
         fs::write(dir.path().join(SETTINGS), "x").unwrap();
         assert!(matches!(site.settings(), Err(MeshError::Settings(_))));

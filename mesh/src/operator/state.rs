@@ -31,21 +31,24 @@ pub struct Selection {
 
 impl Selection {
     /// A subject filter that includes the selected keys.
-    fn keys(&self) -> String {
+    fn key_filter(&self) -> String {
         match self.node.as_deref() {
             Some(node) if is_name(node) => format!("{}.>", esc(node)),
             _ => ">".to_owned(),
         }
     }
 
-    pub fn takes(&self, node: &str, module: &str) -> bool {
+    pub fn includes(&self, node: &str, module: &str) -> bool {
         self.node.as_deref().is_none_or(|wanted| wanted == node)
             && self.module.as_deref().is_none_or(|wanted| wanted == module)
     }
 
     /// Returns a message if the selected machine has no modules, or lacks the selected one. It suggests a
     /// similar name.
-    pub(crate) async fn mismatch(&self, connection: &BrokerConnection) -> Result<Option<String>, MeshError> {
+    pub(crate) async fn explain_no_match(
+        &self,
+        connection: &BrokerConnection,
+    ) -> Result<Option<String>, MeshError> {
         if self.node.is_none() {
             return Ok(None);
         }
@@ -60,8 +63,9 @@ impl Selection {
         };
 
         // The assignments of other machines are only needed to suggest a name.
-        let own = assignments(&self.keys()).await?;
-        let candidates = if own.is_empty() { assignments(">").await? } else { own };
+        let of_selected_machine = assignments(&self.key_filter()).await?;
+        let candidates =
+            if of_selected_machine.is_empty() { assignments(">").await? } else { of_selected_machine };
         Ok(self.mismatch_among(&candidates))
     }
 
@@ -92,7 +96,7 @@ pub struct AssignedModule {
     /// Latest report of the node's client.
     pub report: Option<Report>,
     /// What the machine says now, if it was asked.
-    pub(crate) present: Option<Finding>,
+    pub(crate) polled: Option<Finding>,
 }
 
 impl AssignedModule {
@@ -104,18 +108,18 @@ impl AssignedModule {
 
 /// Returns the latest reports, sorted by node and module.
 pub async fn reports(connection: &BrokerConnection, selection: &Selection) -> Result<Vec<Report>, MeshError> {
-    let found = read_entries(connection, key::APPLIED, &selection.keys()).await?;
+    let found = read_entries(connection, key::APPLIED, &selection.key_filter()).await?;
     let read = |row: BucketEntry| Report::read(&row.value?).or_log("read a report");
     let mut found: Vec<Report> = found.into_iter().filter_map(read).collect();
 
-    found.retain(|report| selection.takes(&report.node, &report.module));
+    found.retain(|report| selection.includes(&report.node, &report.module));
     found.sort_by_cached_key(|report| (report.node.clone(), report.module.clone()));
     Ok(found)
 }
 
 /// Returns the needs, sorted by node, module, kind and name.
 pub async fn needs(connection: &BrokerConnection, selection: &Selection) -> Result<Vec<Need>, MeshError> {
-    let found = read_entries(connection, key::NEEDS, &selection.keys()).await?;
+    let found = read_entries(connection, key::NEEDS, &selection.key_filter()).await?;
     let mut found: Vec<Need> = found
         .into_iter()
         .filter_map(|row| {
@@ -126,7 +130,7 @@ pub async fn needs(connection: &BrokerConnection, selection: &Selection) -> Resu
         })
         .collect();
 
-    found.retain(|need| selection.takes(&need.node, &need.module));
+    found.retain(|need| selection.includes(&need.node, &need.module));
     found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));
     Ok(found)
 }
@@ -142,11 +146,11 @@ pub async fn modules(
         latest.into_iter().map(|report| ((report.node.clone(), report.module.clone()), report)).collect();
 
     let mut found = Vec::new();
-    for row in read_entries(connection, key::ASSIGNMENTS, &selection.keys()).await? {
+    for row in read_entries(connection, key::ASSIGNMENTS, &selection.key_filter()).await? {
         let Some(value) = &row.value else { continue };
         // Entries that are not assignments are ignored.
         let Ok((assignment, _)) = read_assignment(&row.key, value) else { continue };
-        if selection.takes(&assignment.node, &assignment.module) {
+        if selection.includes(&assignment.node, &assignment.module) {
             let report = latest.remove(&(assignment.node.clone(), assignment.module.clone()));
             let signed = row.serial(controller);
             let signature_error = signed.err().map(|error| error.to_string());
@@ -156,13 +160,15 @@ pub async fn modules(
                 serial,
                 signature_error,
                 report,
-                present: None,
+                polled: None,
                 assignment,
             });
         }
     }
 
-    found.sort_by_cached_key(|placed| (placed.assignment.node.clone(), placed.assignment.module.clone()));
+    found.sort_by_cached_key(|assigned| {
+        (assigned.assignment.node.clone(), assigned.assignment.module.clone())
+    });
     Ok(found)
 }
 

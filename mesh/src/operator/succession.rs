@@ -16,28 +16,30 @@ use quartermaster_mesh_proto::join::{KeySuccession, MeshMember, purpose};
 use quartermaster_mesh_proto::key::{MEMBERS, REGISTRY};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 
-use super::broker::ACCOUNTS;
-use super::site::{ALWAYS, CONTROLLER};
+use super::broker::NATS_ACCOUNTS;
+use super::site::{COMMON_ACCOUNTS, CONTROLLER};
 use super::{Operator, OwnBroker};
 use crate::broker::entries::{load, put, read_entries, serial_after};
-use crate::control::members::{AccessList, MemberCache, dated_members, member_key, members, save_member};
-use crate::control::state::{ModuleRevisions, Scope, StateStore, deliver, sign_transitions};
+use crate::control::members::{
+    AccessList, MemberCache, member_key, members, members_with_join_times, save_member,
+};
+use crate::control::state::{EntryScope, ModuleRevisions, StateStore, deliver, sign_transitions};
 use crate::control::status_poll::MachineReplies;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 
-/// The file of the new key until the old one is retired.
-pub(super) const NEXT: &str = "controller.next.nk";
+pub(super) const NEXT_KEY_FILE: &str = "controller.next.nk";
 /// Number of machines that a message names.
 const MAX_NAMED: usize = 10;
 
 impl OwnBroker {
-    /// This broker as it is with the new key.
-    fn successor(&self) -> Result<Self, MeshError> {
-        let mut next = Self { controller: SigningNkey::read(&self.site.dir.join(NEXT))?, ..self.clone() };
+    fn with_next_key(&self) -> Result<Self, MeshError> {
+        let mut next =
+            Self { controller: SigningNkey::read(&self.site.dir.join(NEXT_KEY_FILE))?, ..self.clone() };
         // The NATS accounts keep their IDs, which were derived from the old key, and with them their data.
-        next.settings.accounts = Some(ACCOUNTS.map(|name| (name.to_owned(), self.account_id(name))).into());
+        next.settings.accounts =
+            Some(NATS_ACCOUNTS.map(|name| (name.to_owned(), self.account_id(name))).into());
         next.settings.former = Some(self.controller.public());
         Ok(next)
     }
@@ -47,12 +49,12 @@ impl Operator {
     /// Creates the new key and returns its public half. Machines learn it with their next JWT, which they all
     /// need now.
     pub(crate) async fn announce_key(&mut self) -> Result<PublicNkey, MeshError> {
-        let path = self.broker.site.dir.join(NEXT);
+        let path = self.broker.site.dir.join(NEXT_KEY_FILE);
         if !path.exists() {
             self.broker.site.new_key(&path)?;
         }
 
-        let address = self.broker.successor()?.address();
+        let address = self.broker.with_next_key()?.address();
         let mut next = KeySuccession {
             pin: address.pin,
             login: address.join_jwt,
@@ -85,7 +87,7 @@ impl Operator {
                  --replace-controller-key` first",
             )
         };
-        let mut next = self.broker.successor().map_err(|_| not_announced())?;
+        let mut next = self.broker.with_next_key().map_err(|_| not_announced())?;
         let pin = next.controller.public();
         let succession = next
             .settings
@@ -97,19 +99,19 @@ impl Operator {
         // With this signature of the new key, machines stop trusting the old one.
         succession.retired = Some(next.controller.sign(0, purpose::RETIRE, &succession.body()));
 
-        let lacking = self.machines_without(pin).await?;
-        if !lacking.is_empty() && !is_forced {
-            let names = lacking.get(..MAX_NAMED).unwrap_or(&lacking).join(" ");
+        let without_key = self.machines_without_pin(pin).await?;
+        if !without_key.is_empty() && !is_forced {
+            let names = without_key.get(..MAX_NAMED).unwrap_or(&without_key).join(" ");
             return Err(MeshError::refused(format!(
                 "some machines have not received the new controller key, because they are offline, not ready, \
                  run an old version or were added with `machine add` ({} in total: {names}); try again, or \
                  use --force and then join or add those machines again",
-                lacking.len()
+                without_key.len()
             )));
         }
 
-        // This stops operators whose directories only have the old key. Accounts that they signed now would
-        // keep the brokers from starting with the new one.
+        // This stops operators whose directories only have the old key. Account JWTs that they signed now
+        // would keep the brokers from starting with the new key.
         let old = self.broker.controller.public();
         self.broker.update(&self.connections.state, |list| list.retired = Some(old)).await?;
         next.settings.access.merge(&self.broker.settings.access);
@@ -119,11 +121,11 @@ impl Operator {
         let dir = &next.site.dir;
         next.rewrite_trust()?;
         next.save()?;
-        durable::rename(&dir.join(NEXT), &dir.join(CONTROLLER))
+        durable::rename(&dir.join(NEXT_KEY_FILE), &dir.join(CONTROLLER))
             .map_err(MeshError::write(dir.join(CONTROLLER)))?;
 
-        // The accounts that every mesh has (controller, vault and config) get new keys too.
-        for account in &ALWAYS {
+        // The accounts of controller, vault and config get new keys too.
+        for account in &COMMON_ACCOUNTS {
             next.site.new_key(&next.site.path_of(account))?;
         }
         next.write_files()?;
@@ -131,15 +133,15 @@ impl Operator {
     }
 
     /// Asks the machines for their keys. Returns those that aren't known to have this one, sorted by name.
-    async fn machines_without(&self, pin: PublicNkey) -> Result<Vec<String>, MeshError> {
+    async fn machines_without_pin(&self, pin: PublicNkey) -> Result<Vec<String>, MeshError> {
         let (members, _) = members(&self.connections.state).await?;
-        let present: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
-        let nodes = present.iter().map(|member| &member.request.keys.node);
+        let current_members: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
+        let nodes = current_members.iter().map(|member| &member.request.keys.node);
         let mut replies = MachineReplies::default();
         replies.renew(&self.connections.mesh, self.store.latest(), nodes).await?;
 
-        let mut lacking = BTreeSet::new();
-        for member in &present {
+        let mut without_key = BTreeSet::new();
+        for member in &current_members {
             let is_ready = match replies.by_machine.get(member.node()) {
                 Some(answers) => answers
                     .iter()
@@ -148,43 +150,46 @@ impl Operator {
                 None => member.is_ephemeral(),
             };
             if !is_ready {
-                lacking.insert(member.node().to_owned());
+                without_key.insert(member.node().to_owned());
             }
         }
 
         // JWTs from `machine add` are not renewed, so their machines never learn the new key.
         let accounts = self.broker.site.accounts()?;
-        lacking.extend(accounts.iter().filter_map(Account::node).map(str::to_owned));
-        Ok(lacking.into_iter().collect())
+        without_key.extend(accounts.iter().filter_map(Account::node).map(str::to_owned));
+        Ok(without_key.into_iter().collect())
     }
 
     /// Signs with the new key what the former one has signed. It can be repeated.
     pub(super) async fn sign_with_new_key(&mut self) -> Result<(), MeshError> {
-        let Some(former) = self.broker.settings.former.filter(|former| *former != self.store.pin) else {
+        let Some(former_pin) = self.broker.settings.former.filter(|former_pin| *former_pin != self.store.pin)
+        else {
             return Ok(());
         };
 
         let is_signed = self.store.load().await.or_log("read the state with the new key").is_some();
         if !is_signed {
-            self.sign_declaration_again(former).await?;
+            self.sign_declaration_again(former_pin).await?;
         }
         // This writes the entries of all machines again. It is forced, because only their signatures differ.
         for name in self.store.load().await?.modules.keys() {
-            deliver(&self.connections, &self.store, name, &Scope { only: None, is_forced: true }).await?;
+            deliver(&self.connections, &self.store, name, &EntryScope { only: None, is_forced: true })
+                .await?;
         }
 
-        self.sign_registry_again(former).await?;
-        self.sign_members_again(former).await?;
+        self.sign_registry_again(former_pin).await?;
+        self.sign_members_again(former_pin).await?;
         self.broker.update(&self.connections.state, |_| {}).await?;
 
         self.broker.settings.former = None;
         self.broker.save()
     }
 
-    async fn sign_declaration_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+    async fn sign_declaration_again(&self, former_pin: PublicNkey) -> Result<(), MeshError> {
         let signer = &self.broker.controller;
-        let before =
-            StateStore::new(self.connections.state.clone(), former, self.broker.copy()).load().await?;
+        let before = StateStore::new(self.connections.state.clone(), former_pin, self.broker.state_copy())
+            .load()
+            .await?;
         let serial = before.next_serial();
 
         let mut modules = BTreeMap::new();
@@ -202,10 +207,10 @@ impl Operator {
         Ok(())
     }
 
-    async fn sign_registry_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+    async fn sign_registry_again(&self, former_pin: PublicNkey) -> Result<(), MeshError> {
         let mesh = &self.connections.mesh;
         for row in read_entries(mesh, REGISTRY, ">").await? {
-            if let Ok(serial) = row.serial(&former)
+            if let Ok(serial) = row.serial(&former_pin)
                 && let Some(value) = &row.value
             {
                 let signing = Some((&self.broker.controller, serial_after(serial)));
@@ -215,18 +220,18 @@ impl Operator {
         Ok(())
     }
 
-    /// The requests with which the members joined name the former key, and would no longer be valid. So each
-    /// that was valid gets an operator's acceptance, signed with the new key.
+    /// The requests with which the members joined name the previous key, and would no longer be valid. So
+    /// each that was valid gets an operator's acceptance, signed with the new key.
     ///
-    /// A member that is `decided` with the new key was dealt with by an earlier run.
-    async fn sign_members_again(&self, former: PublicNkey) -> Result<(), MeshError> {
+    /// A member that already has a decision with the new key was dealt with by an earlier run.
+    async fn sign_members_again(&self, former_pin: PublicNkey) -> Result<(), MeshError> {
         let state = &self.connections.state;
-        let member_cache = MemberCache::new(&[former]);
+        let member_cache = MemberCache::new(&[former_pin]);
 
-        for known in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
+        for known in members_with_join_times(state).await?.iter().filter(|member| !member.is_ephemeral()) {
             if !member_cache.is_proven(known, &self.broker.settings.trust) {
-                if known.request.keys.mesh == former
-                    && MemberCache::new(&[self.store.pin]).decided(known).is_none()
+                if known.request.keys.mesh == former_pin
+                    && MemberCache::new(&[self.store.pin]).last_decision_serial(known).is_none()
                 {
                     tracing::warn!(
                         component = "mesh",
@@ -240,7 +245,7 @@ impl Operator {
             }
 
             let (_, revision) = load::<MeshMember>(state, MEMBERS, &member_key(known.node())).await?;
-            let decide = |purpose| self.decide(purpose, &known.request, None);
+            let decide = |purpose| self.sign_decision(purpose, &known.request, None);
             let accepted = Some(decide(purpose::ACCEPT));
             let removed = known.removed.is_some().then(|| decide(purpose::REMOVE));
             save_member(state, &MeshMember { accepted, removed, ..known.clone() }, revision).await?;

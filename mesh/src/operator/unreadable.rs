@@ -24,8 +24,8 @@ impl Change {
             // Any plan may collect its items, and have a policy for them.
             let has_items = || module.revisions.plans().values().any(|plan| !plan.contents.items.is_empty());
             if !self.at_once && !module.changed.is_empty() && has_items() {
-                let mut others = before.modules.keys().filter(|other| *other != name);
-                others.try_for_each(|other| before.check_readable(other))?;
+                let mut other_modules = before.modules.keys().filter(|other| *other != name);
+                other_modules.try_for_each(|other| before.check_readable(other))?;
             }
         }
         Ok(())
@@ -41,10 +41,10 @@ impl Change {
             let is_concerned = has_secrets || has_moved || module.named.contains_key(node);
 
             let sides = [Side::Before, Side::Target].into_iter();
-            let mut kept = sides.filter_map(|side| module.revisions.entry(side, node, PLAN));
+            let mut remaining_plans = sides.filter_map(|side| module.revisions.entry(side, node, PLAN));
             let is_replacement =
                 |text: &str| self.at_once && (read_plan(text).is_some() || has_no_plan(text));
-            is_concerned && kept.any(|text| !is_replacement(&text))
+            is_concerned && remaining_plans.any(|text| !is_replacement(&text))
         })
     }
 }

@@ -27,13 +27,8 @@ pub(crate) async fn unused_values<'a>(
 ) -> BTreeSet<String> {
     let mut used = BTreeMap::new();
     let mut warnings = BTreeSet::new();
-    let assigned = || {
-        declared
-            .values
-            .keys()
-            .filter(|setting| setting.config.is_none())
-            .map(|setting| setting.module.as_str())
-    };
+    let assigned =
+        || declared.values.keys().filter(|setting| setting.is_plan()).map(|setting| setting.module.as_str());
 
     for ModuleSetting { module, config } in settings {
         let Some(name) = config else { continue };
@@ -71,12 +66,12 @@ async fn config_names(
 
     for text in assignments {
         let plan = read_plan(text)?;
-        if let Entry::Vacant(place) = fetched.entry(plan.templates.digest) {
+        if let Entry::Vacant(entry) = fetched.entry(plan.templates.digest) {
             let bytes = Fetcher::new(connection.cloned())
                 .fetch(&plan.templates.reference)
                 .await
                 .or_log("fetch an archive")?;
-            place.insert(archive::read(&bytes).or_log("read an archive")?);
+            entry.insert(archive::read(&bytes).or_log("read an archive")?);
         }
 
         let sources = check::read(&plan.contents, fetched.get(&plan.templates.digest)?).ok()?;

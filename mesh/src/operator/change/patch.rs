@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Planner, Touched, set_inputs};
+use super::{Planner, SettingsByMachine, set_inputs};
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values};
 use crate::operator::scopes::ScopedPlans;
 
@@ -14,15 +14,15 @@ use crate::operator::scopes::ScopedPlans;
 #[derive(Default)]
 pub(super) struct Patched {
     pub revision: Revision,
-    pub changed: Touched,
-    pub named: Touched,
+    pub changed: SettingsByMachine,
+    pub named: SettingsByMachine,
     /// An input has changed because of new values or groups, and not just because the operator has named it.
     pub is_declared: bool,
     /// More has changed than the groups in machines' plans.
     pub has_new_inputs: bool,
 }
 
-/// The members of [`Patched`] for one machine.
+/// The fields of [`Patched`] for one machine.
 #[derive(Default)]
 struct PatchedMachine {
     inputs: Arc<Inputs>,
@@ -38,9 +38,9 @@ impl Patched {
         self.is_declared |= machine.is_declared;
         self.has_new_inputs |= machine.has_new_inputs;
 
-        for (touched, names) in [(&mut self.changed, &machine.changed), (&mut self.named, &machine.named)] {
+        for (settings, names) in [(&mut self.changed, &machine.changed), (&mut self.named, &machine.named)] {
             if !names.is_empty() {
-                touched.insert(node.to_owned(), names.clone());
+                settings.insert(node.to_owned(), names.clone());
             }
         }
     }
@@ -51,55 +51,61 @@ struct Edit<'a> {
     values: &'a Values,
     /// The settings that the operator has named, each with its target.
     named: Vec<(&'a str, &'a String)>,
-    /// All settings count as named.
-    is_whole: bool,
+    names_all_settings: bool,
 }
 
 /// All that the result for a machine depends on.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum MachineKind<'a> {
+enum MachineCacheKey<'a> {
     Named(&'a str),
     Member { groups: [Option<&'a [String]>; 2], inputs: Option<*const Inputs> },
 }
 
 impl Planner<'_> {
-    /// Gives a revision new values. A machine's inputs only change if something that is declared for it does,
-    /// so a change of groups that was rolled back stays so until then. With `is_named`, the settings that the
-    /// operator has named are given out in any case.
+    /// Gives a revision new values. A machine's inputs only change if something that is declared for it
+    /// changes, so a rolled-back change of groups has no effect until then. Named settings can be given out
+    /// even if they are unchanged.
     pub(super) fn patch(
         &self,
         module: &str,
         next: &mut ModuleRevisions,
         from: &Revision,
         values: Values,
-        is_named: bool,
+        gives_named_settings: bool,
     ) -> Patched {
-        let is_whole = is_named && self.change.whole.contains(module);
+        let names_all_settings = gives_named_settings && self.change.modules_given_in_full.contains(module);
         let named =
-            self.change.named.iter().filter(|(setting, _)| is_named && !is_whole && setting.module == module);
+            self.change.named.iter().filter(|(setting, _)| {
+                gives_named_settings && !names_all_settings && setting.module == module
+            });
         let named = named.map(|(setting, target)| (setting.name(), target)).collect();
-        let edit = Edit { from, values: &values, named, is_whole };
+        let edit = Edit { from, values: &values, named, names_all_settings };
 
         let named_targets = || edit.named.iter().map(|(_, target)| *target);
         let declared_targets = from.values.values().chain(values.values()).flat_map(BTreeMap::keys);
         let targets: BTreeSet<&String> = declared_targets.chain(named_targets()).collect();
 
-        let single = named_targets().filter(|target| !target.starts_with('@'));
-        let nodes =
-            self.before.machines().chain(self.after.machines()).chain(from.machines.keys()).chain(single);
+        let named_machines = named_targets().filter(|target| !target.starts_with('@'));
+        let nodes = self
+            .before
+            .machines()
+            .chain(self.after.machines())
+            .chain(from.machines.keys())
+            .chain(named_machines);
 
         let mut result = Patched::default();
         let mut plans = ScopedPlans::new(next, &self.before, &self.after);
-        let mut kinds = BTreeMap::new();
+        let mut cache = BTreeMap::new();
         for node in nodes.collect::<BTreeSet<_>>() {
-            let kind = if targets.contains(node) {
-                MachineKind::Named(node)
+            let cache_key = if targets.contains(node) {
+                MachineCacheKey::Named(node)
             } else {
                 // A machine's first target is the machine itself.
                 let groups = [&self.before, &self.after].map(|targets| targets.get(node).get(1..));
-                MachineKind::Member { groups, inputs: from.machines.get(node).map(Arc::as_ptr) }
+                MachineCacheKey::Member { groups, inputs: from.machines.get(node).map(Arc::as_ptr) }
             };
-            let machine = kinds.entry(kind).or_insert_with(|| self.patch_machine(&edit, &mut plans, node));
+            let machine =
+                cache.entry(cache_key).or_insert_with(|| self.patch_machine(&edit, &mut plans, node));
             result.add(node, machine);
         }
 
@@ -117,22 +123,24 @@ impl Planner<'_> {
         let current = edit.from.machines.get(node).cloned().unwrap_or_default();
         let reaching =
             edit.named.iter().filter(|(name, target)| self.after.reaches(edit.values, name, target, node));
-        let wanted: BTreeSet<&str> = reaching.map(|(name, _)| *name).collect();
+        let named_settings: BTreeSet<&str> = reaching.map(|(name, _)| *name).collect();
         let known = old.keys().chain(new.keys()).chain(current.keys()).map(String::as_str);
-        let settings: BTreeSet<&str> = known.chain(wanted.iter().copied()).collect();
+        let settings: BTreeSet<&str> = known.chain(named_settings.iter().copied()).collect();
 
-        let is_given = |name: &str| edit.is_whole || wanted.contains(name) || old.get(name) != new.get(name);
+        let is_given = |name: &str| {
+            edit.names_all_settings || named_settings.contains(name) || old.get(name) != new.get(name)
+        };
         // After the rollback of a move, the machine has the values of its former groups, and its plan selects
         // their secrets. So whatever changes it brings all its inputs from the present groups.
         let has_module = current.contains_key(PLAN) || is_given(PLAN);
-        let is_whole =
+        let gets_all_inputs =
             has_module && settings.iter().any(|name| is_given(name) && current.get(*name) != new.get(*name));
 
         let mut result = PatchedMachine { inputs: Arc::clone(&current), ..PatchedMachine::default() };
         for name in settings {
             let is_declared = old.get(name) != new.get(name);
             let differs = current.get(name) != new.get(name);
-            if !(is_given(name) || (is_whole && differs)) {
+            if !(is_given(name) || (gets_all_inputs && differs)) {
                 continue;
             }
 

@@ -1,8 +1,9 @@
-//! What the last `apply` of each module has found in its directory that the declaration doesn't show.
+//! Records what the last `apply` of each module found in its directory, as far as the declaration doesn't
+//! show it.
 //!
-//! Only new errors block a change. An unknown field, a missing `engine` and the list of secrets leave no trace in
-//! the declaration, so `apply` records them to tell later which are new. Nothing else depends on this record. A
-//! module that it lacks, as after an upgrade, is judged by its declaration alone.
+//! Only new errors block a change. An unknown field, a missing `engine` and the list of secrets leave no
+//! trace in the declaration, so `apply` records them to tell later which are new. Nothing else depends on
+//! this record. A module that it lacks, as after an upgrade, is judged by its declaration alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +11,14 @@ use quartermaster_mesh_proto::key::ROLLOUTS;
 use quartermaster_mesh_proto::revision::{group_of, module_of};
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigDir, Desired};
+use super::{ConfigDir, DirectoryDeclaration};
 use crate::broker::BrokerConnection;
 use crate::broker::entries::{get, pack, put, unpack};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::logged::OrLog as _;
 use crate::operator::preview::PreviewFindings;
 
-/// The key of the record.
-const APPLIED: &str = "applied-folders";
+const RECORD_KEY: &str = "applied-folders";
 
 /// By module.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(super) struct UnchangedMistake {
 impl AppliedDirectories {
     pub(crate) async fn load(state: &BrokerConnection) -> Self {
         let what = "the record of applied directories";
-        let stored = get(state, ROLLOUTS, APPLIED)
+        let stored = get(state, ROLLOUTS, RECORD_KEY)
             .await
             .and_then(|(value, _)| value.map(|value| unpack(&value, what)).transpose());
         stored.or_log("read the record of applied directories").flatten().unwrap_or_default()
@@ -53,8 +53,8 @@ impl AppliedDirectories {
     /// Records a directory that was applied. `after` is the declaration since then.
     pub(crate) async fn record(
         state: &BrokerConnection,
-        site: &ConfigDir,
-        desired: &Desired,
+        directory: &ConfigDir,
+        desired: &DirectoryDeclaration,
         after: &DeclaredState,
     ) {
         let before = Self::load(state).await;
@@ -62,7 +62,7 @@ impl AppliedDirectories {
 
         let mut modules: BTreeMap<_, _> =
             desired.modules().into_iter().map(|module| (module, AppliedModule::default())).collect();
-        for name in site.secrets.keys().filter(|name| group_of(name).is_some()) {
+        for name in directory.secrets.keys().filter(|name| group_of(name).is_some()) {
             modules.entry(module_of(name).to_owned()).or_default().group_secrets.insert(name.clone());
         }
         for UnchangedMistake { module, place, .. } in &desired.unchanged_mistakes {
@@ -73,23 +73,28 @@ impl AppliedDirectories {
         next.0.extend(modules);
         next.0.retain(|module, _| declared.contains(module));
         if next != before {
-            put(state, ROLLOUTS, APPLIED, pack(&next), None, None)
+            put(state, ROLLOUTS, RECORD_KEY, pack(&next), None, None)
                 .await
                 .or_log("record the applied directory");
         }
     }
 
     /// The secrets for groups that the directory lists for the first time.
-    pub(crate) fn newly_listed(&self, site: &ConfigDir, snapshot: &Snapshot) -> BTreeSet<String> {
+    pub(crate) fn newly_listed(&self, directory: &ConfigDir, snapshot: &Snapshot) -> BTreeSet<String> {
         let was_listed = |name: &str| match self.0.get(module_of(name)) {
             Some(applied) => applied.group_secrets.contains(name),
             None => snapshot.modules.get(module_of(name)).is_some_and(|module| module.has_group_secrets),
         };
-        site.secrets.keys().filter(|name| group_of(name).is_some() && !was_listed(name)).cloned().collect()
+        directory
+            .secrets
+            .keys()
+            .filter(|name| group_of(name).is_some() && !was_listed(name))
+            .cloned()
+            .collect()
     }
 
     /// Adds the mistakes of unchanged modules: as faults if they are new, and otherwise as warnings.
-    pub(crate) fn review(&self, desired: &Desired, found: &mut PreviewFindings) {
+    pub(crate) fn review(&self, desired: &DirectoryDeclaration, found: &mut PreviewFindings) {
         for UnchangedMistake { module, place, message } in &desired.unchanged_mistakes {
             if self.0.get(module).is_some_and(|applied| !applied.mistakes.contains(place)) {
                 found.faults.push(message.clone());

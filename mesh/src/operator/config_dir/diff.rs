@@ -16,7 +16,7 @@ use crate::operator::ModuleChange;
 use crate::operator::preview::machine_names;
 
 /// Maximum length of a value or a list of machines in the text, in characters.
-const MAX_SHOWN: usize = 60;
+const MAX_SHOWN_CHARS: usize = 60;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Difference {
@@ -74,8 +74,8 @@ pub(crate) fn differences(
         found.extend(setting_differences(before, after, setting, modules.get(&setting.module)));
     }
 
-    for (name, module) in modules.iter().filter(|(_, module)| !module.decided.is_empty()) {
-        let machines: Vec<_> = module.decided.iter().cloned().collect();
+    for (name, module) in modules.iter().filter(|(_, module)| !module.removal_choice_machines.is_empty()) {
+        let machines: Vec<_> = module.removal_choice_machines.iter().cloned().collect();
         found.push(Difference {
             change: '~',
             target: machine_names(&machines),
@@ -84,7 +84,7 @@ pub(crate) fn differences(
             old: None,
             new: None,
             what: "restore or keep the files that were removed earlier".to_owned(),
-            machines: module.decided.len(),
+            machines: module.removal_choice_machines.len(),
             staged: false,
             at_once: false,
         });
@@ -109,7 +109,8 @@ fn group_differences(
 
         let (what, moved) =
             group_change(&old.cloned().unwrap_or_default(), &new.cloned().unwrap_or_default());
-        let staged = modules.values().any(|module| module.is_started && !module.staged.is_disjoint(&moved));
+        let staged =
+            modules.values().any(|module| module.starts_rollout && !module.staged.is_disjoint(&moved));
         found.push(Difference {
             change: sign(old.is_some(), new.is_some()),
             target: name.clone(),
@@ -120,7 +121,7 @@ fn group_differences(
             what,
             machines: moved.len(),
             staged,
-            at_once: modules.values().any(|module| !module.unstaged.is_disjoint(&moved)),
+            at_once: modules.values().any(|module| !module.removed_at_once.is_disjoint(&moved)),
         });
     }
     found
@@ -133,7 +134,7 @@ fn setting_differences(
     setting: &ModuleSetting,
     module: Option<&ModuleChange>,
 ) -> Vec<Difference> {
-    let is_value = setting.config.is_some();
+    let is_value = !setting.is_plan();
     let targets: BTreeSet<_> = [before, after]
         .into_iter()
         .filter_map(|declared| declared.values.get(setting))
@@ -149,7 +150,8 @@ fn setting_differences(
         }
 
         let declared = if new.is_some() { after } else { before };
-        let reached = module.map_or_default(|module| reach(declared, setting, target, module));
+        let reached =
+            module.map_or_default(|module| machines_changed_through(declared, setting, target, module));
         let what = if is_value {
             value_change(old.map(value::shown).as_deref(), new.map(value::shown).as_deref())
         } else {
@@ -165,15 +167,16 @@ fn setting_differences(
             new: if is_value { new.and_then(Json::read) } else { None },
             what,
             machines: reached.len(),
-            staged: module.is_some_and(|module| module.is_started && !reached.is_disjoint(&module.staged)),
-            at_once: !is_value && module.is_some_and(|module| !reached.is_disjoint(&module.unstaged)),
+            staged: module
+                .is_some_and(|module| module.starts_rollout && !reached.is_disjoint(&module.staged)),
+            at_once: !is_value && module.is_some_and(|module| !reached.is_disjoint(&module.removed_at_once)),
         });
     }
     found
 }
 
 /// The machines whose setting changes and comes from this target.
-fn reach(
+fn machines_changed_through(
     declared: &DeclaredState,
     setting: &ModuleSetting,
     target: &str,
@@ -201,7 +204,7 @@ fn group_change(old: &MachineGroup, new: &MachineGroup) -> (String, BTreeSet<Str
         if !names.is_empty() {
             parts.push(format!(
                 "{word} {}",
-                escape_bounded(&NamePattern::covering(names.iter().copied()).join(" "), MAX_SHOWN)
+                escape_bounded(&NamePattern::covering(names.iter().copied()).join(" "), MAX_SHOWN_CHARS)
             ));
             moved.extend(names.into_iter().cloned());
         }
@@ -219,15 +222,15 @@ fn group_change(old: &MachineGroup, new: &MachineGroup) -> (String, BTreeSet<Str
 fn value_change(old: Option<&str>, new: Option<&str>) -> String {
     let pairs = old.unwrap_or_default().chars().zip(new.unwrap_or_default().chars());
     let same = pairs.take_while(|(old, new)| old == new).count();
-    let is_long = old.into_iter().chain(new).any(|text| text.chars().count() > MAX_SHOWN);
-    let skipped = if is_long { same.saturating_sub(MAX_SHOWN / 2) } else { 0 };
+    let is_long = old.into_iter().chain(new).any(|text| text.chars().count() > MAX_SHOWN_CHARS);
+    let skipped = if is_long { same.saturating_sub(MAX_SHOWN_CHARS / 2) } else { 0 };
 
     let shown = |text: &str| {
         let mut rest: String = text.chars().skip(skipped).collect();
         if skipped > 0 {
             rest.insert(0, '…');
         }
-        escape_bounded(&rest, MAX_SHOWN)
+        escape_bounded(&rest, MAX_SHOWN_CHARS)
     };
     old.into_iter().chain(new).map(shown).collect::<Vec<_>>().join(" → ")
 }

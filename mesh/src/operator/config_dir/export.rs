@@ -54,13 +54,13 @@ pub(crate) async fn export(
     for (setting @ ModuleSetting { module, config }, values) in &declared.values {
         for (target, text) in values {
             let (section, lines) = match config {
-                None => (&mut assignments, export.assignment(connection, declared, module, text).await?),
+                None => (&mut assignments, export.add_assignment(connection, declared, module, text).await?),
                 Some(name) if is_inline(text) => {
-                    (&mut inline_values, vec![format!("{}: {}", key(name), shown(text))])
+                    (&mut inline_values, vec![format!("{}: {}", yaml_text(name), shown(text))])
                 }
                 Some(name) => {
-                    let entry = export.value_file(setting, target, text);
-                    (&mut value_files, vec![format!("{}: {entry}", key(name))])
+                    let entry = export.add_value_file(setting, target, text);
+                    (&mut value_files, vec![format!("{}: {entry}", yaml_text(name))])
                 }
             };
             section.entry(target.clone()).or_default().entry(module.clone()).or_default().extend(lines);
@@ -74,7 +74,7 @@ pub(crate) async fn export(
     lines.extend(section_lines("value_files", &value_files));
     if !secrets.is_empty() {
         lines.push("secrets:".to_owned());
-        lines.extend(secrets.iter().map(|name| format!("  - {}", key(name))));
+        lines.extend(secrets.iter().map(|name| format!("  - {}", yaml_text(name))));
     }
 
     export.files.insert(FILE.into(), (lines.join("\n") + "\n").into_bytes());
@@ -84,14 +84,14 @@ pub(crate) async fn export(
 fn group_lines(declared: &DeclaredState) -> Vec<String> {
     let mut lines = vec!["groups:".to_owned()];
     for (name, group) in declared.ordered_groups() {
-        lines.push(format!("  {}:", key(name.trim_start_matches('@'))));
+        lines.push(format!("  {}:", yaml_text(name.trim_start_matches('@'))));
         if group.priority != 0 {
             lines.push(format!("    priority: {}", group.priority));
         }
 
         lines.push("    machines:".to_owned());
         for pattern in NamePattern::covering(&group.machines) {
-            lines.push(format!("      - {}", key(&pattern)));
+            lines.push(format!("      - {}", yaml_text(&pattern)));
         }
     }
     lines
@@ -104,9 +104,9 @@ fn section_lines(name: &str, section: &Section) -> Vec<String> {
 
     let mut lines = vec![format!("{name}:")];
     for (target, modules) in section {
-        lines.push(format!("  {}:", key(target)));
+        lines.push(format!("  {}:", yaml_text(target)));
         for (module, inner) in modules {
-            lines.push(format!("    {}:", key(module)));
+            lines.push(format!("    {}:", yaml_text(module)));
             lines.extend(inner.iter().map(|line| format!("      {line}")));
         }
     }
@@ -121,7 +121,7 @@ fn is_inline(stored: &str) -> bool {
 }
 
 /// A text in YAML, with quotes if it needs them.
-fn key(text: &str) -> String {
+fn yaml_text(text: &str) -> String {
     let quoted = Json::string(text).get().to_owned();
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
@@ -135,7 +135,7 @@ fn key(text: &str) -> String {
 impl Export {
     /// Adds a file for a value, and returns the entry for `value_files`. A string is written as plain text if
     /// it reads back the same, and anything else as JSON.
-    fn value_file(&mut self, setting: &ModuleSetting, target: &str, json: &str) -> String {
+    fn add_value_file(&mut self, setting: &ModuleSetting, target: &str, json: &str) -> String {
         // `esc` writes special characters as `=XX`. A slash must not make a directory, and `@` may stay
         // readable.
         let part = |name: &str| esc(name).replace('/', "=2F").replace("=40", "@");
@@ -145,15 +145,18 @@ impl Export {
         let text = decode::<String>(json.as_bytes())
             .ok()
             .filter(|text| Json::string(text).get() == json && !text.contains(['\u{feff}', '\0']));
-        let entry =
-            if text.is_some() { key(&path) } else { format!("{{json: {}}}", Json::string(&path).get()) };
+        let entry = if text.is_some() {
+            yaml_text(&path)
+        } else {
+            format!("{{json: {}}}", Json::string(&path).get())
+        };
 
         self.files.insert(path.into(), text.unwrap_or_else(|| format!("{json}\n")).into_bytes());
         entry
     }
 
     /// Writes the directory of a plan if it is new, and returns the options of its assignment.
-    async fn assignment(
+    async fn add_assignment(
         &mut self,
         connection: &BrokerConnection,
         declared: &DeclaredState,
@@ -161,34 +164,34 @@ impl Export {
         text: &str,
     ) -> Result<Vec<String>, MeshError> {
         let Some(plan) = read_plan(text) else { return Ok(vec!["plan: false".to_owned()]) };
-        let whole: BTreeMap<String, Box<RawValue>> = decode(text.as_bytes())?;
-        let mut members: BTreeMap<String, Box<RawValue>> =
-            decode(whole.get("provisioning").map_or("", |plan| plan.get()).as_bytes())?;
+        let assignment_fields: BTreeMap<String, Box<RawValue>> = decode(text.as_bytes())?;
+        let mut fields: BTreeMap<String, Box<RawValue>> =
+            decode(assignment_fields.get("provisioning").map_or("", |plan| plan.get()).as_bytes())?;
 
         let mut options = Vec::new();
         // Placement values, such as ports and directories, go into `mesh.yaml`, so that assignments which
         // differ only in them share a directory.
-        let placement = members.get("placement").map(|placement| placement.get().to_owned());
+        let placement = fields.get("placement").map(|placement| placement.get().to_owned());
         if let Some(placement) = placement
             && is_inline(&placement)
         {
-            members.remove("placement");
+            fields.remove("placement");
             if placement != "{}" {
                 options.push(format!("placement: {placement}"));
             }
         }
 
-        let identity = (module.to_owned(), serde_json::to_string(&members).unwrap_or_default());
+        let identity = (module.to_owned(), serde_json::to_string(&fields).unwrap_or_default());
         if !self.directories.contains_key(&identity) {
             let name = self.free_directory_name(declared, module);
-            self.module(connection, &Path::new(MODULES).join(&name), &plan, members).await?;
+            self.add_module_directory(connection, &Path::new(MODULES).join(&name), &plan, fields).await?;
             self.directories.insert(identity.clone(), name);
         }
 
         if let Some(name) = self.directories.get(&identity)
             && name != module
         {
-            options.push(format!("from: {}", key(name)));
+            options.push(format!("from: {}", yaml_text(name)));
         }
         Ok(options)
     }
@@ -206,15 +209,14 @@ impl Export {
         std::iter::once(module.to_owned()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
-    /// Adds the files of a module's directory. `members` are those of the plan's JSON.
-    async fn module(
+    async fn add_module_directory(
         &mut self,
         connection: &BrokerConnection,
         dir: &Path,
         plan: &Plan,
-        mut members: BTreeMap<String, Box<RawValue>>,
+        mut fields: BTreeMap<String, Box<RawValue>>,
     ) -> Result<(), MeshError> {
-        let mut known = None;
+        let mut unpacked = None;
         // Templates from elsewhere than the broker are not copied: the plan keeps their address.
         if let reference @ Reference::NatsObject { .. } = &plan.templates.reference {
             let fetched = Fetcher::new(Some(connection.clone())).fetch(reference).await;
@@ -222,12 +224,12 @@ impl Export {
                 .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
 
             // The archive is only unpacked if `apply` would pack the same bytes, so that it keeps its digest.
-            known = archive::read(&bytes).ok();
-            if let Some(templates) = &known
+            unpacked = archive::read(&bytes).ok();
+            if let Some(templates) = &unpacked
                 && !templates.keys().any(|name| is_editor_file(name))
                 && bundle(templates).is_ok_and(|packed| packed == bytes)
             {
-                members.remove("templates");
+                fields.remove("templates");
                 self.files.extend(
                     templates
                         .iter()
@@ -239,10 +241,12 @@ impl Export {
         }
 
         for list in ["files", "items"] {
-            members.entry(list.to_owned()).and_modify(|entries| name_engines(entries, known.as_ref()));
+            fields
+                .entry(list.to_owned())
+                .and_modify(|entries| add_default_engine(entries, unpacked.as_ref()));
         }
 
-        let lines: Vec<_> = members.iter().map(|(name, value)| json_member(name, value)).collect();
+        let lines: Vec<_> = fields.iter().map(|(name, value)| json_field(name, value)).collect();
         let text = format!("{{\n{}\n}}\n", lines.join(",\n"));
         self.files.insert(dir.join(MODULE), text.into_bytes());
         Ok(())
@@ -250,7 +254,7 @@ impl Export {
 }
 
 /// A stored plan doesn't name the default engine, but a module's file must if its template looks like Jinja.
-fn name_engines(entries: &mut Box<RawValue>, templates: Option<&Templates>) {
+fn add_default_engine(entries: &mut Box<RawValue>, templates: Option<&Templates>) {
     let Ok(mut list) = serde_json::from_str::<Vec<Map<String, Value>>>(entries.get()) else { return };
     for entry in &mut list {
         let template = entry.get("template").and_then(Value::as_str);
@@ -264,9 +268,9 @@ fn name_engines(entries: &mut Box<RawValue>, templates: Option<&Templates>) {
     }
 }
 
-/// Formats a member of a module's file. Placement values keep their text, because templates get them as they
+/// Formats a field of a module's file. Placement values keep their text, because templates get them as they
 /// are written; the rest is indented.
-fn json_member(name: &str, value: &RawValue) -> String {
+fn json_field(name: &str, value: &RawValue) -> String {
     let text = match serde_json::from_str::<Value>(value.get()) {
         Ok(parsed) if name != "placement" => format!("{parsed:#}").replace('\n', "\n  "),
         _ => value.get().to_owned(),

@@ -2,7 +2,8 @@
 //!
 //! That version stored some values as another text: without the marks that give `no` its YAML type, with the
 //! entries of a merge key in another order, and with an exponent in very small or large numbers. Only
-//! Ansible's rules need today's text, so a module gets it with its first file that follows them.
+//! Ansible's rules need today's text, so a module's values keep the old text until one of its files follows
+//! those rules.
 
 use std::collections::BTreeSet;
 
@@ -41,24 +42,25 @@ fn entries(node: &YamlNode) -> &[(YamlKey, YamlNode)] {
     if let YamlValue::Map(entries) = &node.value { entries } else { &[] }
 }
 
-/// Replaces each text of `wanted` by the `current` one, if that is how version 0.2.0 stored it. `merges` are
-/// the directory's [`earlier_merges`], and `typed` the modules that need today's text of their values.
+/// Replaces each text of `wanted` by the `current` one, if that is how version 0.2.0 stored it. The
+/// `typed_modules` need today's text of their values.
 pub(super) fn keep_stored_texts(
     wanted: &mut DeclaredState,
     current: &DeclaredState,
     merges: &DeclaredState,
-    typed: &BTreeSet<String>,
+    typed_modules: &BTreeSet<String>,
 ) {
     for (setting, texts) in &mut wanted.values {
         for (target, text) in texts {
             let Some(stored) = current.get(setting, target).filter(|stored| stored != text) else { continue };
 
-            let is_kept = if setting.config.is_some() {
-                !typed.contains(&setting.module) && is_same_value(stored, text, merges.get(setting, target))
-            } else {
+            let is_equivalent = if setting.is_plan() {
                 is_same_earlier_plan(stored, text)
+            } else {
+                !typed_modules.contains(&setting.module)
+                    && is_same_value(stored, text, merges.get(setting, target))
             };
-            if is_kept {
+            if is_equivalent {
                 stored.clone_into(text);
             }
         }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use applied::AppliedDirectories;
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
-pub(crate) use modules::Desired;
+pub(crate) use modules::DirectoryDeclaration;
 use quartermaster_mesh_proto::plan::Placement;
 pub(crate) use read::value_from_file;
 pub(crate) use review::{MeshFacts, VaultNames};
@@ -39,7 +39,7 @@ pub(crate) struct ConfigDir {
     earlier_merges: DeclaredState,
     /// Warnings by module, about numbers that Ansible's rules print in another spelling.
     respellings: BTreeMap<String, Vec<String>>,
-    /// Their names, each with its line.
+    /// The line of each name.
     pub secrets: BTreeMap<String, usize>,
 }
 
@@ -58,6 +58,7 @@ struct DirectoryAssignment {
     from: Option<String>,
     /// Values that are part of the assignment, such as ports and directories.
     placement: Placement,
-    /// What is wrong with them if a file follows Ansible's rules, which may depend on the stored plans.
+    /// What is wrong with `placement` if a file follows Ansible's rules, which may depend on the stored
+    /// plans.
     placement_fault: Option<String>,
 }

@@ -27,9 +27,8 @@ use crate::error::MeshError;
 use crate::operator::preview::Archives;
 use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
 
-/// What a directory declares.
 #[derive(Debug, Default)]
-pub(crate) struct Desired {
+pub(crate) struct DirectoryDeclaration {
     pub declared: DeclaredState,
     /// The archives that its plans need in the object store, by name.
     pub archives: BTreeMap<String, Vec<u8>>,
@@ -39,7 +38,7 @@ pub(crate) struct Desired {
     templates: BTreeMap<Digest, Templates>,
 }
 
-impl Desired {
+impl DirectoryDeclaration {
     /// The declaration after `apply`. Without `prune`, what the directory doesn't mention stays.
     pub(crate) fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
         if prune {
@@ -74,19 +73,18 @@ impl Desired {
     }
 }
 
-/// A module's directory.
-struct Source {
+struct ModuleDirectory {
     file: ModuleFile,
     digest: Digest,
     /// `None` if the templates are only at the file's reference.
     archive: Option<Vec<u8>>,
     /// Where the templates must be.
     reference: Option<Reference>,
-    /// What machines would accept, although it was not meant.
+    /// Probable mistakes in the module's file, which machines would accept.
     mistakes: Vec<FieldError>,
 }
 
-impl Source {
+impl ModuleDirectory {
     /// Returns the mistakes that come with a new plan for a target. Those of a plan that the target has already
     /// are added to `desired`.
     fn new_mistakes(
@@ -94,7 +92,7 @@ impl Source {
         module: &str,
         stored: Option<&str>,
         plan: &Plan,
-        desired: &mut Desired,
+        desired: &mut DirectoryDeclaration,
     ) -> Vec<String> {
         let is_unchanged = !self.mistakes.is_empty()
             && stored.and_then(read_plan).is_some_and(|stored| {
@@ -112,7 +110,7 @@ impl Source {
         Vec::new()
     }
 
-    /// Where machines fetch the templates. `in_use` is where they get the same archive from now.
+    /// Where machines fetch the templates. An archive that is already `in_use` keeps its reference.
     fn reference_for(&self, module: &str, in_use: Option<&Reference>) -> Reference {
         if let Some(reference) = &self.reference {
             return reference.clone();
@@ -130,20 +128,22 @@ impl Source {
 
 impl ConfigDir {
     /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
-    /// would count as a change of the plan. Its files keep their Jinja rules, and new ones get the `default`.
+    /// would count as a change of the plan. Existing files keep their Jinja rules, and new ones get the
+    /// `default`.
     pub(crate) async fn desired(
         &self,
         connection: Option<&BrokerConnection>,
         current: &DeclaredState,
         default: JinjaRules,
-    ) -> Result<Desired, MeshError> {
-        let mut desired = Desired { declared: self.declared.clone(), ..Desired::default() };
+    ) -> Result<DirectoryDeclaration, MeshError> {
+        let mut desired =
+            DirectoryDeclaration { declared: self.declared.clone(), ..DirectoryDeclaration::default() };
         let mut faults = BTreeSet::new();
 
         let assigned: BTreeSet<_> = self.assignments.iter().filter_map(|one| one.from.as_ref()).collect();
         let mut sources = BTreeMap::new();
         for from in assigned {
-            match self.source(connection, from, &mut desired).await {
+            match self.read_module_directory(connection, from, &mut desired).await {
                 Ok(source) => {
                     sources.insert(from, source);
                 }
@@ -160,8 +160,8 @@ impl ConfigDir {
         let mut catalog = BTreeMap::new();
         let mut stored_plans = BTreeMap::new();
         for DirectoryAssignment { target, module, from, placement, placement_fault } in &self.assignments {
-            // `from` names the module's directory. A module without files has none, and gets no plan. An
-            // unreadable directory is already among the faults.
+            // A module without files has no directory, and gets no plan. An unreadable directory is already
+            // among the faults.
             let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
                 desired.assign(module, target, None, &Validators::default())?;
                 continue;
@@ -186,26 +186,28 @@ impl ConfigDir {
             let stored_plan = current.get(&ModuleSetting::new(module, PLAN), target);
             faults.extend(source.new_mistakes(module, stored_plan, &plan, &mut desired));
 
-            let placed = |what| format!("{MODULES}/{from}: {what}");
+            let with_directory = |what| format!("{MODULES}/{from}: {what}");
             // The result is the same for all targets with these rules, which may be thousands.
             let is_first_target = checked.insert((module, from, rules));
             if is_first_target && let Some(templates) = desired.templates.get(&source.digest) {
                 let describe = |fault: PlanFault| match fault.in_file(&file.source) {
                     Some(fault) => file.source.describe(&fault),
-                    None => placed(fault.to_string()),
+                    None => with_directory(fault.to_string()),
                 };
                 let found = plan_faults(target, module, &plan, templates).into_iter().map(describe);
                 // Machines may fail with these templates already, which must not block other changes. A later
                 // check, the preview, renders each machine's files and refuses only new failures.
-                if is_live(current, module, &plan) {
+                if is_already_assigned(current, module, &plan) {
                     desired.warnings.extend(found);
                 } else {
                     faults.extend(found);
                 }
-                desired.warnings.extend(plan_warnings(&plan, templates).into_iter().map(placed));
+                desired.warnings.extend(plan_warnings(&plan, templates).into_iter().map(with_directory));
             }
-            desired.warnings.extend(stored.switches(&file, target, &machines).into_iter().map(placed));
-            desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(placed));
+            desired.warnings.extend(
+                stored.rule_change_warnings(&file, target, &machines).into_iter().map(with_directory),
+            );
+            desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(with_directory));
 
             catalog.insert(module.clone(), source.file.clone());
             desired.assign(module, target, Some(plan), &source.file.validators)?;
@@ -240,7 +242,12 @@ impl ConfigDir {
     }
 
     /// Only modules with Ansible's rules get the types of stored values, and the warnings about them.
-    fn adapt_values(&self, desired: &mut Desired, current: &DeclaredState, after: &DeclaredState) {
+    fn adapt_values(
+        &self,
+        desired: &mut DirectoryDeclaration,
+        current: &DeclaredState,
+        after: &DeclaredState,
+    ) {
         let mut typed = BTreeSet::new();
         for module in desired.modules() {
             let plans = StoredPlans::of(after, &module);
@@ -268,12 +275,12 @@ impl ConfigDir {
     }
 
     /// Reads a module's directory, and adds its templates to `desired`. A refusal names its place.
-    async fn source(
+    async fn read_module_directory(
         &self,
         connection: Option<&BrokerConnection>,
         name: &str,
-        desired: &mut Desired,
-    ) -> Result<Source, MeshError> {
+        desired: &mut DirectoryDeclaration,
+    ) -> Result<ModuleDirectory, MeshError> {
         let dir = self.dir.join(MODULES).join(name);
         if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
             return Err(MeshError::refused(format!(
@@ -298,7 +305,7 @@ impl ConfigDir {
             Some(reference @ Reference::NatsObject { .. }) if connection.is_none() => {
                 let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
                 let mistakes = module_mistakes(&file.source, None);
-                return Ok(Source {
+                return Ok(ModuleDirectory {
                     reference: Some(reference.clone()),
                     file,
                     digest,
@@ -329,14 +336,14 @@ impl ConfigDir {
             .map_err(|error| MeshError::refused(format!("{MODULES}/{name}: {error}")))?;
         let mistakes = module_mistakes(&file.source, Some(&templates));
         desired.templates.insert(digest, templates);
-        Ok(Source { file, digest, archive: is_local.then_some(bytes), reference, mistakes })
+        Ok(ModuleDirectory { file, digest, archive: is_local.then_some(bytes), reference, mistakes })
     }
 }
 
 /// Where the declared plans have their templates, by module and digest.
 fn references_in_use(current: &DeclaredState) -> BTreeMap<(&String, Digest), Reference> {
     let mut references = BTreeMap::new();
-    for (setting, plans) in current.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+    for (setting, plans) in current.values.iter().filter(|(setting, _)| setting.is_plan()) {
         let distinct: BTreeSet<_> = plans.values().collect();
         for plan in distinct.into_iter().filter_map(|text| read_plan(text)) {
             references.insert((&setting.module, plan.templates.digest), plan.templates.reference);
@@ -346,7 +353,7 @@ fn references_in_use(current: &DeclaredState) -> BTreeMap<(&String, Digest), Ref
 }
 
 /// Whether the module is already assigned with the same templates, and offers the same services to others.
-fn is_live(current: &DeclaredState, module: &str, plan: &Plan) -> bool {
+fn is_already_assigned(current: &DeclaredState, module: &str, plan: &Plan) -> bool {
     let texts = current.values.get(&ModuleSetting::new(module, PLAN)).into_iter().flat_map(BTreeMap::values);
     texts.filter_map(|text| read_plan(text)).any(|live| {
         live.templates.digest == plan.templates.digest && live.contents.provides == plan.contents.provides

@@ -34,9 +34,7 @@ type Entries = Vec<(YamlKey, YamlNode)>;
 
 /// Walks through the YAML document. A method that finds a mistake records it and skips that part.
 struct Reader<'a> {
-    /// The text of the file.
     source: &'a str,
-    /// What has been read so far.
     directory: ConfigDir,
     faults: Vec<String>,
     /// Number of machines in the groups so far, with their ranges expanded.
@@ -61,7 +59,7 @@ impl ConfigDir {
         match parse_data(&text, MAX_NODES) {
             Ok(document) => {
                 if let Some(place) = document.second {
-                    reader.fault(place, "a second YAML document starts here: remove the line `---`");
+                    reader.add_fault(place, "a second YAML document starts here: remove the line `---`");
                 }
 
                 // With --prune, an empty file would remove everything.
@@ -84,7 +82,7 @@ impl ConfigDir {
                     error.help
                 };
                 let help = help.map_or_default(|help| format!("; {help}"));
-                reader.fault(error.place, &format!("{error}{help}"));
+                reader.add_fault(error.place, &format!("{error}{help}"));
             }
         }
 
@@ -94,7 +92,7 @@ impl ConfigDir {
 }
 
 impl Reader<'_> {
-    fn fault(&mut self, place: TextPosition, what: &str) {
+    fn add_fault(&mut self, place: TextPosition, what: &str) {
         self.faults.push(self.with_place(place, what));
     }
 
@@ -109,12 +107,12 @@ impl Reader<'_> {
             YamlValue::Map(entries) => entries,
             YamlValue::Null => Vec::new(),
             other => {
-                self.fault(node.place, &format!("{what} must be a mapping, not {}", other.kind()));
+                self.add_fault(node.place, &format!("{what} must be a mapping, not {}", other.kind()));
                 Vec::new()
             }
         };
 
-        let mut seen = BTreeSet::new();
+        let mut keys_so_far = BTreeSet::new();
         let mut valid = Vec::new();
         for (key, value) in entries {
             let text = &key.text;
@@ -125,11 +123,11 @@ impl Reader<'_> {
                     known.join(", "),
                     hint(near(text, known.iter().copied()))
                 );
-                self.fault(key.place, &fault);
-            } else if seen.insert(text.clone()) {
+                self.add_fault(key.place, &fault);
+            } else if keys_so_far.insert(text.clone()) {
                 valid.push((key, value));
             } else {
-                self.fault(key.place, &format!("`{text}` is set twice in {what}"));
+                self.add_fault(key.place, &format!("`{text}` is set twice in {what}"));
             }
         }
         valid
@@ -140,7 +138,7 @@ impl Reader<'_> {
             YamlValue::Text(text) => Some(text),
             YamlValue::Integer(number) => Some(number.to_string()),
             other => {
-                self.fault(node.place, &format!("{what} must be text, not {}", other.kind()));
+                self.add_fault(node.place, &format!("{what} must be text, not {}", other.kind()));
                 None
             }
         }
@@ -197,7 +195,7 @@ impl Reader<'_> {
     fn secrets(&mut self, node: YamlNode) {
         for (name, place) in self.texts(node, "the name of a secret") {
             if name.parse::<SecretName>().is_err() {
-                self.fault(
+                self.add_fault(
                     place,
                     "expected the name of a secret, such as own/MODULE/NAME; the secret's value belongs in the vault",
                 );
@@ -221,7 +219,7 @@ impl Reader<'_> {
                 {
                     group.priority = priority;
                 } else {
-                    self.fault(key.place, "`priority` must be an integer");
+                    self.add_fault(key.place, "`priority` must be an integer");
                 }
             }
         } else {
@@ -235,25 +233,25 @@ impl Reader<'_> {
         for (text, place) in patterns {
             match text.parse::<NamePattern>() {
                 Ok(_) if self.machine_count > MAX_NODES => {
-                    self.fault(place, "the groups have more than a million machines");
+                    self.add_fault(place, "the groups have more than a million machines");
                     return;
                 }
                 Ok(pattern) => {
                     self.machine_count += pattern.names().count();
                     group.machines.extend(pattern.names());
                 }
-                Err(why) => self.fault(place, &format!("`{text}`: {why}")),
+                Err(why) => self.add_fault(place, &format!("`{text}`: {why}")),
             }
         }
 
         if !is_bucket_name(name) {
-            self.fault(key.place, "the name of a group may only have letters, digits, `_` and `-`");
+            self.add_fault(key.place, "the name of a group may only have letters, digits, `_` and `-`");
             return;
         }
 
         let earlier = self.directory.declared.groups.insert(format!("@{name}"), group);
         if earlier.is_some() {
-            self.fault(key.place, &format!("the group {name} is listed twice"));
+            self.add_fault(key.place, &format!("the group {name} is listed twice"));
         }
     }
 
@@ -274,7 +272,7 @@ impl Reader<'_> {
             return true;
         };
 
-        self.fault(*place, &fault);
+        self.add_fault(*place, &fault);
         false
     }
 
@@ -282,7 +280,7 @@ impl Reader<'_> {
     fn check_module_name(&mut self, name: &str, place: TextPosition) -> bool {
         let is_valid = is_name(name) && name != "." && name != "..";
         if !is_valid {
-            self.fault(place, &format!("`{name}` is not a valid name for a module"));
+            self.add_fault(place, &format!("`{name}` is not a valid name for a module"));
         }
         is_valid
     }
@@ -311,7 +309,7 @@ impl Reader<'_> {
                 ("from", _) => from = self.module_directory(node, key.place),
                 ("placement", _) => placement = self.placement(node),
                 ("plan", YamlValue::Bool(flag)) => has_plan = *flag,
-                _ => self.fault(key.place, "`plan` must be true or false"),
+                _ => self.add_fault(key.place, "`plan` must be true or false"),
             }
         }
 
@@ -367,7 +365,7 @@ impl Reader<'_> {
         match value {
             Ok(text) => Some(text),
             Err(why) => {
-                self.fault(key.place, &format!("`{}` {why}", key.text));
+                self.add_fault(key.place, &format!("`{}` {why}", key.text));
                 None
             }
         }
@@ -414,9 +412,9 @@ impl Reader<'_> {
                 };
 
                 if let Err(fault) = setting.key(target) {
-                    self.fault(key.place, &fault.to_string());
+                    self.add_fault(key.place, &fault.to_string());
                 } else if self.directory.declared.get(&setting, target).is_some() {
-                    self.fault(
+                    self.add_fault(
                         key.place,
                         &format!("`{}` is set in both `values` and `value_files`", key.text),
                     );
@@ -448,7 +446,7 @@ impl Reader<'_> {
         match value {
             Ok(value) => Some(value.get().to_owned()),
             Err(why) => {
-                self.fault(key.place, &format!("`{}`: {why}", key.text));
+                self.add_fault(key.place, &format!("`{}`: {why}", key.text));
                 None
             }
         }

@@ -13,7 +13,7 @@ use quartermaster_mesh_render::offline::{MODULE, read_document};
 
 use super::{ConfigDir, FILE, MODULES};
 use crate::control::state::{ALL, DeclaredState};
-use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
+use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, machine_name_warnings};
 
 /// What a directory is checked against. It is empty without a broker.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl ConfigDir {
 
         let mut named = self.declared.machines(ALL);
         named.extend(self.assignments.iter().map(|one| one.target.clone()));
-        found.warnings.extend(doubtful_machines(after, &facts.joined, |node| named.contains(node)));
+        found.warnings.extend(machine_name_warnings(after, &facts.joined, |node| named.contains(node)));
         found
     }
 
@@ -77,15 +77,15 @@ impl ConfigDir {
     fn review_secrets(&self, after: &DeclaredState, facts: &MeshFacts, found: &mut PreviewFindings) {
         let readers = SecretReaders::new(after);
         let names: BTreeSet<&String> = self.secrets.keys().chain(&facts.given).collect();
-        // The secrets that machines use and this command doesn't set, so the vault should have them.
-        let mut expected = Vec::new();
+        // The secrets that machines use and this command doesn't set.
+        let mut must_be_stored = Vec::new();
 
         for name in names {
             let is_given = facts.given.contains(name);
             // A secret has a fault if no machine could get it.
-            let Some(fault) = readers.fault(name) else {
+            let Some(fault) = readers.why_unused(name) else {
                 if !is_given {
-                    expected.push(name);
+                    must_be_stored.push(name);
                 }
                 continue;
             };
@@ -106,9 +106,9 @@ impl ConfigDir {
 
         let stored = match &facts.vault {
             VaultNames::Known(stored) => stored | &facts.given,
-            VaultNames::NoReply if !expected.is_empty() || !readers.is_empty() => {
+            VaultNames::NoReply if !must_be_stored.is_empty() || !readers.is_empty() => {
                 found.warnings.push("the vault does not respond, so the secrets were not checked".to_owned());
-                for name in expected.into_iter().filter(|name| facts.newly_listed.contains(*name)) {
+                for name in must_be_stored.into_iter().filter(|name| facts.newly_listed.contains(*name)) {
                     found.faults.push(format!(
                         "{}: the vault does not respond, so it is unknown whether it has the newly listed secret \
                          {name}: start the vault",
@@ -120,11 +120,12 @@ impl ConfigDir {
             VaultNames::NoReply | VaultNames::NotAsked => return,
         };
 
-        // `lacking` has the secrets that machines would wait for. The first loop reports the other missing
-        // ones, such as a group's value whose machines get the shared one instead.
+        // The first loop reports the missing secrets that no machine would wait for, such as a group's value
+        // whose machines get the shared one instead.
         let before = SecretReaders::new(&facts.declared);
-        let lacking = readers.lacking(&stored);
-        for name in expected.into_iter().filter(|name| !stored.contains(*name) && !lacking.contains_key(name))
+        let awaited = readers.awaited_secrets(&stored);
+        for name in
+            must_be_stored.into_iter().filter(|name| !stored.contains(*name) && !awaited.contains_key(name))
         {
             let fallback = readers.new_fallback(name, &before, &stored);
             match self.missing_secret_fault(name, fallback, facts) {
@@ -135,16 +136,16 @@ impl ConfigDir {
                 )),
             }
         }
-        for (name, machines) in lacking {
+        for (name, machines) in awaited {
             found.warnings.push(format!(
                 "the vault has no secret {name} for {machines}: run `quartermaster-mesh vault set {name}`"
             ));
         }
         // Machines that change groups may get another group's value of a secret.
-        found.warnings.extend(readers.moves(&before, &stored));
+        found.warnings.extend(readers.source_change_warnings(&before, &stored));
     }
 
-    /// Why a listed secret that the vault lacks refuses the change, if it does. `fallback` is the secret that
+    /// Returns the fault, if any, for a listed secret that the vault lacks. `fallback` is the secret that
     /// machines would newly get in its place, with the names of those machines.
     fn missing_secret_fault(
         &self,

@@ -20,8 +20,8 @@ use serde::Deserialize;
 use crate::broker::entries::{BucketEntry, EntryWrite, load_all, read_entries};
 use crate::broker::request::purge;
 use crate::control::state::{
-    ANY_NODE, DeclaredState, MachineProgress, ModuleRevisions, ModuleRollout, ModuleRolloutState,
-    ModuleRollouts, ModuleSetting, PLAN, Progress, Revision, Scope, deliver, read_module, with_node,
+    ANY_NODE, DeclaredState, EntryScope, MachineProgress, ModuleRevisions, ModuleRollout, ModuleRolloutState,
+    ModuleRollouts, ModuleSetting, PLAN, Progress, Revision, deliver, read_module, with_node,
 };
 use crate::error::MeshError;
 use crate::format::check_readable;
@@ -63,14 +63,13 @@ struct OldProgress {
     progress: MachineProgress,
 }
 
-/// Splits the key of an entry into its target or machine, and its setting.
-fn place(key: &str) -> Option<(String, Option<ModuleSetting>)> {
+fn target_and_setting(key: &str) -> Option<(String, Option<ModuleSetting>)> {
     let mut parts = key.split('.').map_while(unesc);
     Some((parts.next()?, parts.next().map(|module| ModuleSetting { module, config: parts.next() })))
 }
 
-/// The text as it is stored today, where machines share a plan and so it names none of them.
-fn canonical(setting: &str, text: &str) -> String {
+/// Machines now share a plan, so its text names none of them.
+fn in_current_format(setting: &str, text: &str) -> String {
     if setting == PLAN { with_node(text, ANY_NODE) } else { text.to_owned() }
 }
 
@@ -87,7 +86,7 @@ impl Operator {
     }
 
     /// Does nothing in a new mesh.
-    pub(in crate::operator) async fn convert(&self) -> Result<(), MeshError> {
+    pub(in crate::operator) async fn migrate_old_state(&self) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let before = self.store.load().await?;
         if before.exists() {
@@ -136,7 +135,7 @@ impl Operator {
         );
 
         for name in &names {
-            deliver(&self.connections, &self.store, name, &Scope::default()).await?;
+            deliver(&self.connections, &self.store, name, &EntryScope::default()).await?;
         }
 
         self.delete_old_state(&ids).await?;
@@ -176,9 +175,9 @@ impl Operator {
                 ))
             })?;
 
-            match (row.value.as_deref(), place(&row.key)) {
+            match (row.value.as_deref(), target_and_setting(&row.key)) {
                 (Some(value), Some((target, Some(setting)))) => {
-                    let text = canonical(setting.name(), &String::from_utf8_lossy(value));
+                    let text = in_current_format(setting.name(), &String::from_utf8_lossy(value));
                     declared.set(&setting, &target, Some(&text));
                 }
                 (Some(value), Some((target, None))) => {
@@ -197,7 +196,8 @@ impl Operator {
     fn check_old_serials(&self, serials: &BTreeMap<String, u64>) -> Result<(), MeshError> {
         let file = self.broker.site.dir.join(VERSIONS);
         let fix = "restore the file, or delete it if the broker was not restored from a backup";
-        // The file has no format version, but one of its keys could be taken for one. `u64::MAX` accepts any.
+        // The file has no format version, but one of its keys could be mistaken for that. `u64::MAX` accepts
+        // any version.
         check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, fix)
             .map_err(MeshError::read(&self.broker.site.dir))?;
         let known: BTreeMap<String, u64> =
@@ -223,7 +223,7 @@ impl Operator {
         old: Option<OldRollout>,
     ) -> Result<(ModuleRevisions, ModuleRollouts), MeshError> {
         let state = &self.connections.state;
-        let delivered = read_module(&self.connections.mesh, name, &Scope::default()).await?;
+        let delivered = read_module(&self.connections.mesh, name, &EntryScope::default()).await?;
         let source = OldModule { name, declared, delivered, pin: self.store.pin };
 
         let mut module = ModuleRevisions::default();
@@ -236,18 +236,18 @@ impl Operator {
         if old.state.is_active() || !old.is_superseded {
             let id = &old.id;
             let changes: Vec<Vec<OldChange>> = load_all(state, ROLLOUTS, &format!("{id}.changes.*")).await?;
-            // These are the rollbacks of machines that got the change without waiting for their turn.
-            let unstaged: Vec<EntryWrite> = load_all(state, ROLLOUTS, &format!("{id}.unstaged.*")).await?;
-            let applied: Vec<_> = changes.iter().flatten().map(|change| &change.apply).collect();
-            let undone: Vec<_> =
-                changes.iter().flatten().map(|change| &change.undo).chain(&unstaged).collect();
+            let at_once_rollbacks: Vec<EntryWrite> =
+                load_all(state, ROLLOUTS, &format!("{id}.unstaged.*")).await?;
+            let rollout_writes: Vec<_> = changes.iter().flatten().map(|change| &change.apply).collect();
+            let rollback_writes: Vec<_> =
+                changes.iter().flatten().map(|change| &change.undo).chain(&at_once_rollbacks).collect();
 
             let edit = old.declared.as_ref();
-            module.target = source.revision(&mut module, edit.map(|edit| &edit.apply), &applied);
-            module.base = Some(source.revision(&mut module, edit.map(|edit| &edit.undo), &undone));
+            module.target = source.revision(&mut module, edit.map(|edit| &edit.apply), &rollout_writes);
+            module.base = Some(source.revision(&mut module, edit.map(|edit| &edit.undo), &rollback_writes));
         }
 
-        self.convert_progress(name, &old.id).await?;
+        self.migrate_progress(name, &old.id).await?;
         rollouts.last = Some(ModuleRollout {
             id: old.id.clone(),
             // A chain is a series of rollouts that have replaced each other, named after the first.
@@ -269,7 +269,7 @@ impl Operator {
     }
 
     /// Stores how far each machine has come in the rollout with this ID.
-    async fn convert_progress(&self, module: &str, id: &str) -> Result<(), MeshError> {
+    async fn migrate_progress(&self, module: &str, id: &str) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let machines: Vec<OldProgress> = load_all(state, ROLLOUTS, &format!("{id}.progress.*")).await?;
         let machines: BTreeMap<_, _> = machines.into_iter().map(|old| (old.node, old.progress)).collect();
@@ -307,9 +307,9 @@ impl OldModule<'_> {
     ) -> Revision {
         let mut declared = self.declared.clone();
         if let Some(edit) = edit
-            && let Some((target, Some(setting))) = place(&edit.key)
+            && let Some((target, Some(setting))) = target_and_setting(&edit.key)
         {
-            let text = edit.value.as_ref().map(|value| canonical(setting.name(), value));
+            let text = edit.value.as_ref().map(|value| in_current_format(setting.name(), value));
             declared.set(&setting, &target, text.as_deref());
         }
 
@@ -328,18 +328,18 @@ impl OldModule<'_> {
                 continue;
             }
 
-            let id = module.intern(&canonical(setting, &String::from_utf8_lossy(value)));
+            let id = module.intern(&in_current_format(setting, &String::from_utf8_lossy(value)));
             if let Some(input) = machines.entry(node.clone()).or_default().get_mut(setting) {
                 *input = id;
             }
         }
 
         for entry in entries {
-            let Some((node, Some(setting))) = place(&entry.key) else { continue };
+            let Some((node, Some(setting))) = target_and_setting(&entry.key) else { continue };
             let name = setting.name();
             let inputs = machines.entry(node).or_default();
             match &entry.value {
-                Some(value) => inputs.insert(name.to_owned(), module.intern(&canonical(name, value))),
+                Some(value) => inputs.insert(name.to_owned(), module.intern(&in_current_format(name, value))),
                 None => inputs.remove(name),
             };
         }

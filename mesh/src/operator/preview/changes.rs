@@ -31,9 +31,11 @@ pub(crate) enum FileAction {
     Write,
     /// The text of a seed changes, but an existing file stays.
     Keep,
-    /// A file becomes a seed. If it was one before, it gets back what it had then; otherwise it stays.
+    /// A file becomes a seed, which is only written if it is missing. If it was a seed before, it gets back
+    /// what it had then; otherwise it stays.
     Revert,
-    /// It must be absent, or it leaves its module. Owned files then only go if the mesh has created them all.
+    /// It must be absent, or it leaves its module. Owned files are then only deleted if the mesh has created
+    /// them all.
     Delete,
     /// It is no longer declared, and stays as it is.
     Leave,
@@ -106,14 +108,13 @@ impl<'a> ChangeList<'a> {
         for (path, file) in after.files.iter().chain(deleted) {
             let old = before.files.get(path);
             let new = after.files.get(path);
-            // A module is held while a missing value or an error keeps the machine from writing any of its
-            // files. Once it is released, they are written even if their texts are the same.
-            let waits = after.is_held(file.module);
-            let is_released = old.is_some_and(|old| before.is_held(old.module)) && !waits;
+            // Once a module is no longer blocked, its files are written even if their texts are the same.
+            let waits = after.is_blocked(file.module);
+            let is_unblocked = old.is_some_and(|old| before.is_blocked(old.module)) && !waits;
 
-            let switch = old.zip(new).and_then(|(old, new)| switch_of_mode(old.write, new.write));
-            let is_same = !is_released
-                && switch.is_none()
+            let mode_action = old.zip(new).and_then(|(old, new)| action_for_new_mode(old.write, new.write));
+            let is_same = !is_unblocked
+                && mode_action.is_none()
                 && old.zip(new).is_some_and(|(old, new)| has_same_content(old, new));
             let attributes = new.map_or_default(|new| changed_attributes(old, new));
             if is_same && attributes.is_empty() {
@@ -126,12 +127,12 @@ impl<'a> ChangeList<'a> {
                 (None, _) => FileAction::Create,
                 // Only its attributes differ.
                 _ if is_same => FileAction::Change,
-                _ if is_released => FileAction::Write,
+                _ if is_unblocked => FileAction::Write,
                 _ if *file.write == WriteMode::Seed => FileAction::Keep,
                 (Some(old), _) if old.content().is_none() => FileAction::Write,
                 _ => FileAction::Change,
             };
-            let action = switch.filter(|_| action != FileAction::Delete).unwrap_or(action);
+            let action = mode_action.filter(|_| action != FileAction::Delete).unwrap_or(action);
 
             let is_rewritten = !is_same || old.is_some_and(|old| has_new_access(old, file));
             let is_left_alone = matches!(action, FileAction::Keep | FileAction::Leave)
@@ -183,10 +184,10 @@ impl<'a> ChangeList<'a> {
                     entry.insert(FileChange { machines: pair.machines, effect });
                 }
                 Entry::Occupied(mut entry) => {
-                    let bare = entry.key().diff.clone();
+                    let diff_without_context = entry.key().diff.clone();
                     let group = entry.get_mut();
-                    if group.effect.diff != bare && group.effect.diff != diff(CONTEXT) {
-                        group.effect.diff = bare;
+                    if group.effect.diff != diff_without_context && group.effect.diff != diff(CONTEXT) {
+                        group.effect.diff = diff_without_context;
                     }
                     group.machines.extend(pair.machines);
                 }
@@ -244,7 +245,7 @@ const fn leaving_action(write: &WriteMode, removal: Removal) -> FileAction {
 }
 
 /// With another write mode, the same text can give another file, because programs write to it too.
-fn switch_of_mode(old: &WriteMode, new: &WriteMode) -> Option<FileAction> {
+fn action_for_new_mode(old: &WriteMode, new: &WriteMode) -> Option<FileAction> {
     let action = if *new == WriteMode::Seed { FileAction::Revert } else { FileAction::Write };
     (old.as_str() != new.as_str()).then_some(action)
 }
@@ -279,7 +280,7 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
         return Vec::new();
     }
 
-    let members = |file: &PreviewFile<'_>| {
+    let attributes_of = |file: &PreviewFile<'_>| {
         let managed = if let WriteMode::Managed(managed) = file.write { Some(managed) } else { None };
         [
             ("owner", file.attributes.owner.clone()),
@@ -292,7 +293,8 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
     };
 
     let mut found = Vec::new();
-    for ((_, before), (name, after)) in old.map_or_default(members).into_iter().zip(members(new)) {
+    for ((_, before), (name, after)) in old.map_or_default(attributes_of).into_iter().zip(attributes_of(new))
+    {
         match (before, after) {
             (Some(before), Some(after)) if before != after => {
                 found.push(format!("{name} {before} → {after}"));

@@ -20,7 +20,7 @@ struct ItemEffects {
     /// The most careful policy of a collector on a machine that keeps or gets the module.
     policy: Option<RolloutPolicy>,
     /// The machines that lose the module, and have a collector that declares a policy.
-    unstaged: BTreeSet<String>,
+    removed_at_once: BTreeSet<String>,
 }
 
 impl Change {
@@ -41,15 +41,17 @@ impl Change {
         let mut collectors = Vec::new();
         for (name, module) in contributors {
             let effects = preview.item_effects(name, module);
-            let unstaged = if self.at_once { BTreeSet::new() } else { effects.unstaged };
-            collectors.push((name.clone(), effects.collectors, unstaged));
+            let removed_at_once = if self.at_once { BTreeSet::new() } else { effects.removed_at_once };
+            collectors.push((name.clone(), effects.collectors, removed_at_once));
 
             // A change at once would also give out the items that a running rollout has yet to prove.
-            let running = snapshot.rollouts(name).active().map(|rollout| rollout.policy.clone());
-            let own = module.rollouts.last.as_ref().filter(|_| module.is_started).map(|last| &last.policy);
-            let is_needed =
-                |policy: &RolloutPolicy| own.is_none_or(|own| own.is_default && !policy.is_default);
-            if let Some(policy) = effects.policy.or(running).filter(is_needed) {
+            let running_policy = snapshot.rollouts(name).active().map(|rollout| rollout.policy.clone());
+            let own_policy =
+                module.rollouts.last.as_ref().filter(|_| module.starts_rollout).map(|last| &last.policy);
+            let is_needed = |policy: &RolloutPolicy| {
+                own_policy.is_none_or(|own_policy| own_policy.is_default && !policy.is_default)
+            };
+            if let Some(policy) = effects.policy.or(running_policy).filter(is_needed) {
                 self.collector_policies.insert(name.clone(), policy);
             }
         }
@@ -58,10 +60,10 @@ impl Change {
         if !self.collector_policies.is_empty() {
             modules = self.plan(snapshot);
         }
-        for (name, collectors, unstaged) in collectors {
+        for (name, collectors, removed_at_once) in collectors {
             let Some(module) = modules.get_mut(&name) else { continue };
             module.collectors = collectors;
-            module.unstaged.extend(unstaged);
+            module.removed_at_once.extend(removed_at_once);
         }
         modules
     }
@@ -81,7 +83,7 @@ fn may_change_items(snapshot: &Snapshot, name: &str, module: &ModuleChange) -> b
 impl Preview<'_> {
     fn item_effects(&self, contributor: &str, module: &ModuleChange) -> ItemEffects {
         let (view, _) = &self.after;
-        let limit = |policy: &RolloutPolicy| policy.precedence(module.changed.len());
+        let precedence = |policy: &RolloutPolicy| policy.precedence(module.changed.len());
         let mut effects = ItemEffects::default();
 
         for node in module.changed.keys() {
@@ -90,19 +92,20 @@ impl Preview<'_> {
             let changed = changed_items(contributor, &before, &after);
             let had_module = before.modules.contains(contributor);
 
-            for placed in view.on(node).filter(|placed| placed.module != contributor) {
-                let Some(plan) = self.plans.get(placed) else { continue };
+            for machine_module in view.on(node).filter(|machine_module| machine_module.module != contributor)
+            {
+                let Some(plan) = self.plans.get(machine_module) else { continue };
                 if !plan.contents.collections.iter().any(|read| changed.contains(read.collection.as_str())) {
                     continue;
                 }
 
-                effects.collectors.entry(placed.module.to_owned()).or_default().insert(node.clone());
+                effects.collectors.entry(machine_module.module.to_owned()).or_default().insert(node.clone());
                 let Some(policy) = plan.contents.rollout_policy().cloned() else { continue };
-                let had_collector = before.modules.contains(placed.module);
+                let had_collector = before.modules.contains(machine_module.module);
                 if after.modules.contains(contributor) && (had_module || had_collector) {
-                    effects.policy = effects.policy.into_iter().chain([policy]).min_by_key(limit);
+                    effects.policy = effects.policy.into_iter().chain([policy]).min_by_key(precedence);
                 } else if had_collector && !policy.is_default {
-                    effects.unstaged.insert(node.clone());
+                    effects.removed_at_once.insert(node.clone());
                 }
             }
         }

@@ -12,19 +12,19 @@ use quartermaster_mesh_render::archive::Templates;
 use quartermaster_mesh_render::template::ValueFilter;
 
 /// Filters that take any text and only change its spelling, besides those of [`ValueFilter`].
-const SPELLING: [&str; 10] =
+const SPELLING_FILTERS: [&str; 10] =
     ["b64encode", "d", "default", "indent", "mandatory", "quote", "string", "to_json", "tojson", "trim"];
 
-/// With these, what an output computes can reach other lines.
-const SPREADING: [&str; 8] = ["append", "extend", "insert", "macro", "pop", "remove", "setdefault", "update"];
+/// With these words, what one output computes can affect other lines.
+const SIDE_EFFECT_WORDS: [&str; 8] =
+    ["append", "extend", "insert", "macro", "pop", "remove", "setdefault", "update"];
 
 /// What a template and those that it includes do with their values, which are named `kind:name`.
 #[derive(Debug, Default)]
 pub(super) struct Computations {
     /// The values that aren't just printed, each with the lines that may depend on it.
     lines: Vec<(String, RangeInclusive<usize>)>,
-    /// The template uses one of the words in [`SPREADING`].
-    is_spreading: bool,
+    has_side_effects: bool,
     /// Anything may depend on any value: output is captured, or the template has its own delimiters.
     is_opaque: bool,
 }
@@ -32,7 +32,7 @@ pub(super) struct Computations {
 impl Computations {
     pub(super) fn of(name: &str, templates: &Templates) -> Self {
         let mut found = Self::default();
-        let mut seen = BTreeSet::from([name]);
+        let mut visited = BTreeSet::from([name]);
         let mut queue = vec![name];
 
         while let Some(name) = queue.pop() {
@@ -53,7 +53,7 @@ impl Computations {
             for file in tokens.iter().filter_map(literal).filter_map(|text| Path::new(text).file_name()) {
                 let included = templates.keys().filter(|other| Path::new(other).ends_with(file));
                 for other in included {
-                    if seen.insert(other.as_str()) {
+                    if visited.insert(other.as_str()) {
                         queue.push(other.as_str());
                     }
                 }
@@ -69,7 +69,7 @@ impl Computations {
         }
 
         let mut computed = self.lines.iter().filter(|(value, _)| values.contains(value));
-        computed.any(|(_, lines)| self.is_spreading || line.is_none_or(|line| lines.contains(&line)))
+        computed.any(|(_, lines)| self.has_side_effects || line.is_none_or(|line| lines.contains(&line)))
     }
 
     /// `lines` has the line of each token.
@@ -80,23 +80,23 @@ impl Computations {
                 Token::VariableStart => output_start = Some(*line),
                 Token::VariableEnd => output_start = None,
                 Token::Ident("endset" | "endfilter") => self.is_opaque = true,
-                Token::Ident(word) => self.is_spreading |= SPREADING.contains(word),
+                Token::Ident(word) => self.has_side_effects |= SIDE_EFFECT_WORDS.contains(word),
                 _ => {}
             }
 
             let (before, rest) = tokens.split_at(at);
             let Some((value, after)) = reference(rest) else { continue };
-            if matches!(before.last(), Some(Token::VariableStart)) && is_only_spelled(after) {
+            if matches!(before.last(), Some(Token::VariableStart)) && is_only_printed(after) {
                 continue;
             }
 
             // Within `{{ … }}`, a value affects only those lines. In a statement, it may affect all.
             let length = rest.iter().position(|token| matches!(token, Token::VariableEnd));
-            let reach = match (output_start, length.and_then(|length| lines.get(at + length))) {
+            let affected_lines = match (output_start, length.and_then(|length| lines.get(at + length))) {
                 (Some(first), Some(last)) => first..=*last,
                 _ => 0..=usize::MAX,
             };
-            self.lines.push((value, reach));
+            self.lines.push((value, affected_lines));
         }
     }
 }
@@ -123,9 +123,9 @@ fn reference<'t, 's>(tokens: &'t [Token<'s>]) -> Option<(String, &'t [Token<'s>]
 }
 
 /// Whether only filters that change the spelling stand between a value and the closing `}}`.
-fn is_only_spelled(mut rest: &[Token<'_>]) -> bool {
+fn is_only_printed(mut rest: &[Token<'_>]) -> bool {
     while let [Token::Pipe, Token::Ident(filter), after @ ..] = rest {
-        if !SPELLING.contains(filter) && ValueFilter::parse(filter).is_none() {
+        if !SPELLING_FILTERS.contains(filter) && ValueFilter::parse(filter).is_none() {
             return false;
         }
 

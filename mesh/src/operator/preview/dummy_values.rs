@@ -28,8 +28,8 @@ use super::view::MachineModule;
 
 /// A label such as `<secret:key>` isn't valid in every format. So a template is rendered with words, or else
 /// with numbers, which begin like this and are replaced afterwards.
-const WORD: &str = "standin";
-const NUMBER: &str = "7";
+const WORD_PREFIX: &str = "standin";
+const NUMBER_PREFIX: &str = "7";
 
 /// The result for a file or an item.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) struct KnownItems {
 
 /// What an operator knows of the values of a module on a machine.
 pub(super) struct KnownValues<'a> {
-    pub placed: MachineModule<'a>,
+    pub machine_module: MachineModule<'a>,
     pub plan: &'a Plan,
     pub collections: &'a BTreeMap<String, KnownItems>,
     /// By provision.
@@ -72,7 +72,7 @@ pub(super) struct KnownValues<'a> {
 }
 
 /// The values for one attempt.
-struct Attempt<'a> {
+struct RenderAttempt<'a> {
     prefix: &'static str,
     plan: Cow<'a, Plan>,
     found: BTreeMap<NeededValue, ValueState>,
@@ -93,7 +93,7 @@ impl KnownValues<'_> {
             Meaning::Placement(kind, name) => {
                 Some(TextId::of(self.plan.placement.get(kind)?.get(name)?.get()))
             }
-            Meaning::Needed(NeededValue::Config(name)) => self.placed.inputs.get(name).copied(),
+            Meaning::Needed(NeededValue::Config(name)) => self.machine_module.inputs.get(name).copied(),
             Meaning::Needed(NeededValue::Collection(name)) => {
                 Some(TextId::of(format!("{:?}", self.collections.get(name)?)))
             }
@@ -112,19 +112,19 @@ impl KnownValues<'_> {
         destination: &Destination,
         computed: &Computations,
     ) -> PreviewText {
-        let first = self.attempt(source, WORD).run(source, destination, computed);
+        let first = self.attempt(source, WORD_PREFIX).run(source, destination, computed);
         if first.content.is_some() || first.dummy_values.is_empty() {
             return first;
         }
 
         // The template may have failed only because it needs a number.
-        let second = self.attempt(source, NUMBER).run(source, destination, computed);
+        let second = self.attempt(source, NUMBER_PREFIX).run(source, destination, computed);
         let proves_fault = first.fault.is_none() && second.fault.is_some();
         if second.content.is_some() || proves_fault { second } else { first }
     }
 
-    fn attempt(&self, source: &ContentSource, prefix: &'static str) -> Attempt<'_> {
-        let mut attempt = Attempt {
+    fn attempt(&self, source: &ContentSource, prefix: &'static str) -> RenderAttempt<'_> {
+        let mut attempt = RenderAttempt {
             prefix,
             plan: Cow::Borrowed(self.plan),
             found: BTreeMap::new(),
@@ -135,7 +135,7 @@ impl KnownValues<'_> {
         };
 
         match source {
-            ContentSource::Value(want) => attempt.add_secret(want.clone(), &want.name()),
+            ContentSource::Value(needed) => attempt.add_secret(needed.clone(), &needed.name()),
             ContentSource::Template(parsed, meanings) => {
                 for (placeholder, meaning) in parsed.template.placeholders().zip(meanings) {
                     attempt.add(self, placeholder, meaning);
@@ -157,7 +157,7 @@ impl KnownValues<'_> {
     }
 }
 
-impl Attempt<'_> {
+impl RenderAttempt<'_> {
     fn missing_in_branch<'s>(&self, source: &'s ContentSource) -> Option<&'s Placeholder> {
         let values =
             Values { plan: &self.plan, registry: RegistryView::default(), found: self.found.clone() };
@@ -167,26 +167,27 @@ impl Attempt<'_> {
     /// Provides the value for a placeholder, or its dummy value.
     fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &Meaning) {
         let name = format!("{}:{}", placeholder.kind, placeholder.name);
-        let want = match meaning {
+        let needed = match meaning {
             Meaning::Placement(kind, key) => {
                 let is_set = self.plan.placement.get(kind).is_some_and(|values| values.contains_key(key));
-                if !is_set && let Some(value) = self.miss(placeholder) {
+                if !is_set && let Some(value) = self.note_missing(placeholder) {
                     self.plan.to_mut().placement.entry(*kind).or_default().insert(key.clone(), value);
                 }
                 return;
             }
-            Meaning::Bound(want, key) => return self.add_bound(want, key, name),
-            Meaning::Needed(want) if self.found.contains_key(want) => return,
-            Meaning::Needed(want) => want,
+            Meaning::Bound(needed, key) => return self.add_bound(needed, key, name),
+            Meaning::Needed(needed) if self.found.contains_key(needed) => return,
+            Meaning::Needed(needed) => needed,
         };
 
-        let value = match want {
-            NeededValue::Vault(_) => return self.add_secret(want.clone(), &placeholder.name),
+        let value = match needed {
+            NeededValue::Vault(_) => return self.add_secret(needed.clone(), &placeholder.name),
             NeededValue::Bound { .. } => return,
             NeededValue::Config(key) => {
-                let text = known.placed.inputs.get(key).map(|id| known.placed.texts.text(*id));
+                let text =
+                    known.machine_module.inputs.get(key).map(|id| known.machine_module.texts.text(*id));
                 let value = text.and_then(|text| Json::from_bucket(text.as_bytes()).ok());
-                let Some(value) = value.or_else(|| self.miss(placeholder)) else { return };
+                let Some(value) = value.or_else(|| self.note_missing(placeholder)) else { return };
                 StoredValue::Json(value)
             }
             NeededValue::Collection(collection) => {
@@ -210,11 +211,11 @@ impl Attempt<'_> {
                 StoredValue::Consumers(consumers)
             }
         };
-        self.found.insert(want.clone(), ValueState::Here(value));
+        self.found.insert(needed.clone(), ValueState::Here(value));
     }
 
-    /// Returns the dummy value for a value that nobody has set, unless the template has a default.
-    fn miss(&mut self, Placeholder { kind, name, is_optional, .. }: &Placeholder) -> Option<Json> {
+    /// Records a value that nobody has set and returns its dummy value, unless the template has a default.
+    fn note_missing(&mut self, Placeholder { kind, name, is_optional, .. }: &Placeholder) -> Option<Json> {
         if *is_optional {
             return None;
         }
@@ -222,14 +223,14 @@ impl Attempt<'_> {
         Some(Json::string(&self.token(format!("{kind}:{name}"))))
     }
 
-    fn add_secret(&mut self, want: NeededValue, name: &str) {
+    fn add_secret(&mut self, needed: NeededValue, name: &str) {
         let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes());
-        self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
+        self.found.insert(needed, ValueState::Here(StoredValue::Secret(value)));
     }
 
     /// Adds a dummy value for one of the values that a provider serves.
-    fn add_bound(&mut self, want: &NeededValue, key: &str, name: String) {
-        let mut served = match self.found.remove(want) {
+    fn add_bound(&mut self, needed: &NeededValue, key: &str, name: String) {
+        let mut served = match self.found.remove(needed) {
             Some(ValueState::Here(StoredValue::Bound(served))) => served,
             _ => Served { known_as: None, user: None, values: BTreeMap::new() },
         };
@@ -242,7 +243,7 @@ impl Attempt<'_> {
                 served.values.insert(key.to_owned(), value);
             }
         }
-        self.found.insert(want.clone(), ValueState::Here(StoredValue::Bound(served)));
+        self.found.insert(needed.clone(), ValueState::Here(StoredValue::Bound(served)));
     }
 
     /// Makes the token for a value. It depends only on the name, so that it is the same before and after a
@@ -281,11 +282,11 @@ impl Attempt<'_> {
                 self.text.fault =
                     Some(format!("the rendered file is larger than {MAX_FILE} bytes: split the file"));
             }
-            Ok(content) => self.text.content = Some(self.labelled(content)),
+            Ok(content) => self.text.content = Some(self.with_labels(content)),
             Err(error) if self.is_certain(&error, computed) => {
-                self.text.fault = Some(located(source, &error));
+                self.text.fault = Some(error_with_line(source, &error));
             }
-            Err(error) => self.text.doubt = Some(located(source, &error)),
+            Err(error) => self.text.doubt = Some(error_with_line(source, &error)),
         }
         self.text
     }
@@ -307,7 +308,7 @@ impl Attempt<'_> {
     }
 
     /// Replaces the tokens with their labels.
-    fn labelled(&self, content: Vec<u8>) -> Vec<u8> {
+    fn with_labels(&self, content: Vec<u8>) -> Vec<u8> {
         if self.tokens.is_empty() {
             return content;
         }
@@ -331,7 +332,7 @@ fn check_merge(source: &ContentSource, write: &WriteMode, content: &[u8]) -> Res
 }
 
 /// The message with template and line, which the error of a value lacks.
-fn located(source: &ContentSource, error: &CheckError) -> String {
+fn error_with_line(source: &ContentSource, error: &CheckError) -> String {
     if let (ContentSource::Template(parsed, _), CheckError::Value { kind, name, .. }) = (source, error)
         && let Some(found) =
             parsed.template.placeholders().find(|found| found.kind == *kind && found.name == *name)

@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
 
 use super::problems::PreviewFindings;
 use super::view::MeshView;
-use super::{Archives, Preview, from_nothing};
+use super::{Archives, Preview, plan_for_empty_mesh};
 use crate::broker::BrokerConnection;
 use crate::broker::entries::read_entries;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, Snapshot};
@@ -18,19 +18,19 @@ use crate::error::MeshError;
 use crate::operator::{ModuleChange, check_names};
 
 /// Checks a change of the declaration, and returns its warnings.
-pub(crate) async fn guard(
+pub(crate) async fn check_rendered_files(
     connection: &BrokerConnection,
     snapshot: &Snapshot,
     modules: &BTreeMap<String, ModuleChange>,
 ) -> Result<Vec<String>, MeshError> {
-    check(connection, MeshView::of(snapshot), modules).await.accept()
+    preview_findings(connection, MeshView::of(snapshot), modules).await.warnings_unless_faulty()
 }
 
 /// Returns the warnings for a setting in a mesh with a fixed list of users, where commands write each
 /// assignment or value directly into its bucket. Faults are only warnings there: without `apply`, a change
-/// has several steps, and the next one may repair what this one breaks. Only those that a machine would not
-/// notice, so that it writes a wrong file, refuse the change.
-pub(crate) async fn guard_direct(
+/// has several steps, and the next one may repair what this one breaks. The change is only refused if a
+/// machine would write a wrong file without noticing.
+pub(crate) async fn check_direct_write(
     connection: &BrokerConnection,
     node: &str,
     setting: &ModuleSetting,
@@ -44,12 +44,12 @@ pub(crate) async fn guard_direct(
     };
 
     // Such a mesh stores no declaration, so both sides are worked out as if applied to an empty mesh.
-    let before = from_nothing(declared.clone());
+    let before = plan_for_empty_mesh(declared.clone());
     declared.set(setting, node, value);
-    let mut after = from_nothing(declared);
+    let mut after = plan_for_empty_mesh(declared);
     after.retain(|module, _| *module == setting.module);
 
-    let findings = check(connection, MeshView::default().with(&before), &after).await;
+    let findings = preview_findings(connection, MeshView::default().with(&before), &after).await;
     if !findings.silent_faults.is_empty() {
         return Err(MeshError::Refused(findings.silent_faults));
     }
@@ -77,7 +77,7 @@ async fn read_settings(connection: &BrokerConnection, node: &str) -> Result<Decl
     Ok(declared)
 }
 
-async fn check<'a>(
+async fn preview_findings<'a>(
     connection: &BrokerConnection,
     before: MeshView<'a>,
     modules: &'a BTreeMap<String, ModuleChange>,

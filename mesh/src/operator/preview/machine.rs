@@ -44,7 +44,7 @@ pub(crate) struct MachinePreview<'a> {
 
 /// A module of the machine whose templates are loaded.
 struct RenderableModule<'a> {
-    placed: MachineModule<'a>,
+    machine_module: MachineModule<'a>,
     /// With the machine's name and groups, if a template reads them.
     plan: Cow<'a, Plan>,
     sources: &'a [CachedSource],
@@ -56,27 +56,33 @@ impl<'a> MachinePreview<'a> {
         let mut modules: Vec<RenderableModule<'a>> = Vec::new();
         let mut collections = BTreeMap::<String, KnownItems>::new();
 
-        for placed in view.on(node) {
-            let Some(plan) = plans.get(placed) else { continue };
-            machine.modules.insert(placed.module);
-            machine.declare(placed, plan);
-            match plans.loaded(placed) {
+        for machine_module in view.on(node) {
+            let Some(plan) = plans.get(machine_module) else { continue };
+            machine.modules.insert(machine_module.module);
+            machine.add_files(machine_module, plan);
+            match plans.loaded(machine_module) {
                 Some(LoadedModule::Ready(sources)) if sources.iter().any(CachedSource::reads_machine) => {
-                    let scope = AssignmentScope::read(placed.texts.text(placed.plan).as_bytes());
+                    let scope =
+                        AssignmentScope::read(machine_module.texts.text(machine_module.plan).as_bytes());
                     let groups = scope.and_then(|scope| scope.groups).unwrap_or_default();
-                    modules.push(RenderableModule { placed, plan: plan.for_machine(node, &groups), sources });
+                    modules.push(RenderableModule {
+                        machine_module,
+                        plan: plan.for_machine(node, &groups),
+                        sources,
+                    });
                 }
                 Some(LoadedModule::Ready(sources)) => {
-                    modules.push(RenderableModule { placed, plan: Cow::Borrowed(plan), sources });
+                    modules.push(RenderableModule { machine_module, plan: Cow::Borrowed(plan), sources });
                 }
                 Some(LoadedModule::Invalid(error)) => {
-                    machine
-                        .problems
-                        .insert((placed.module, Problem::Fails { place: None, error: error.clone() }));
+                    machine.problems.insert((
+                        machine_module.module,
+                        Problem::Fails { place: None, error: error.clone() },
+                    ));
                 }
                 Some(LoadedModule::Unavailable(why)) => {
                     // Its items are unknown, so the collections that they belong to are incomplete here.
-                    machine.problems.insert((placed.module, Problem::NoTemplates(why.clone())));
+                    machine.problems.insert((machine_module.module, Problem::NoTemplates(why.clone())));
                     for item in &plan.contents.items {
                         collections.entry(item.collection.clone()).or_default().is_partial = true;
                     }
@@ -88,25 +94,30 @@ impl<'a> MachinePreview<'a> {
         machine.check_directories();
 
         // Items come first, because files contain them. They contain neither collections nor consumers.
-        for &RenderableModule { placed, ref plan, sources } in &modules {
-            let known =
-                KnownValues { placed, plan, collections: &BTreeMap::new(), consumers: BTreeMap::new() };
+        for &RenderableModule { machine_module, ref plan, sources } in &modules {
+            let known = KnownValues {
+                machine_module,
+                plan,
+                collections: &BTreeMap::new(),
+                consumers: BTreeMap::new(),
+            };
             for source in sources.iter().filter(|source| source.is_item()) {
-                let text = machine.render(placed.module, source, &known);
-                collections.entry(source.place.clone()).or_default().add(placed.module, &text);
-                machine.items.insert((placed.module, &source.place), Some(text));
+                let text = machine.render(machine_module.module, source, &known);
+                collections.entry(source.place.clone()).or_default().add(machine_module.module, &text);
+                machine.items.insert((machine_module.module, &source.place), Some(text));
             }
         }
 
-        for RenderableModule { placed, plan, sources } in modules {
-            let offers = plan.contents.provides.iter().map(|name| (placed.module.to_owned(), name.clone()));
+        for RenderableModule { machine_module, plan, sources } in modules {
+            let offers =
+                plan.contents.provides.iter().map(|name| (machine_module.module.to_owned(), name.clone()));
             let consumers = offers.map(|offer| (offer.1.clone(), consumers.of(node, &offer))).collect();
-            let known = KnownValues { placed, plan: &plan, collections: &collections, consumers };
+            let known = KnownValues { machine_module, plan: &plan, collections: &collections, consumers };
             for source in sources.iter().filter(|source| !source.is_item()) {
-                let text = machine.render(placed.module, source, &known);
+                let text = machine.render(machine_module.module, source, &known);
                 // In a conflict, the path is shown with another module, whose text must stay.
                 if let Some(file) = machine.files.get_mut(source.place.as_str())
-                    && file.module == placed.module
+                    && file.module == machine_module.module
                 {
                     file.text = Some(text);
                 }
@@ -116,7 +127,7 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Whether the machine writes none of the module's files, because of a missing value or an error.
-    pub(crate) fn is_held(&self, module: &str) -> bool {
+    pub(crate) fn is_blocked(&self, module: &str) -> bool {
         self.problems_of(module)
             .any(|problem| matches!(problem, Problem::Missing { .. } | Problem::Fails { .. }))
     }
@@ -126,21 +137,21 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Adds the files of a plan. A path that two modules declare is shown with the first.
-    fn declare(&mut self, MachineModule { module, inputs, .. }: MachineModule<'a>, plan: &'a Plan) {
+    fn add_files(&mut self, MachineModule { module, inputs, .. }: MachineModule<'a>, plan: &'a Plan) {
         let contents = &plan.contents;
         self.items.extend(contents.items.iter().map(|item| ((module, item.collection.as_str()), None)));
 
         // A secret, or the credential for another module's service, can be a whole file without a template.
         let secrets = contents.secrets.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
         let credentials = contents.provisions.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
-        let whole = secrets.chain(credentials).filter_map(|(path, attributes, on_change)| {
+        let secret_files = secrets.chain(credentials).filter_map(|(path, attributes, on_change)| {
             Some((path.as_ref()?, &WriteMode::Owned, attributes, on_change))
         });
         let files = contents.files.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
-        let others =
+        let without_content =
             contents.paths.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
 
-        for (path, write, attributes, on_change) in whole.chain(files).chain(others) {
+        for (path, write, attributes, on_change) in secret_files.chain(files).chain(without_content) {
             let file =
                 PreviewFile { module, write, attributes, on_change: on_change.as_ref(), inputs, text: None };
             let owner = self.files.entry(path).or_insert(file).module;
@@ -176,11 +187,13 @@ impl<'a> MachinePreview<'a> {
         let mut note = |problem| self.problems.insert((module, problem));
 
         if let ContentSource::Template(parsed, _) = &source.source {
-            for hidden in parsed.hidden_values(known.plan, |name| known.placed.inputs.contains_key(name)) {
+            for hidden in
+                parsed.hidden_values(known.plan, |name| known.machine_module.inputs.contains_key(name))
+            {
                 note(Problem::Hidden(hidden));
             }
         }
-        for warning in pitfalls::of_template(&source.source, known.placed) {
+        for warning in pitfalls::of_template(&source.source, known.machine_module) {
             note(Problem::Pitfall(warning));
         }
         for (kind, name) in text.missing.iter().cloned() {
@@ -189,8 +202,8 @@ impl<'a> MachinePreview<'a> {
         if let Some(error) = text.fault.clone() {
             note(Problem::Fails { place: Some(source.place.clone()), error });
         }
-        // A doubt is an error that the real values may not cause. The dummy value for a missing list or map
-        // is bound to cause one, and the missing value is reported already.
+        // The dummy value for a missing list or map is bound to cause an error, and the missing value is
+        // reported already.
         if text.missing.is_empty()
             && let Some(error) = text.doubt.clone()
         {

@@ -24,9 +24,9 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use changes::{FileAction, FileChange, Ownership};
-pub(crate) use guard::{guard, guard_direct};
+pub(crate) use guard::{check_direct_write, check_rendered_files};
 pub(crate) use machine::MachinePreview;
-pub(crate) use names::doubtful_machines;
+pub(crate) use names::machine_name_warnings;
 pub(crate) use plans::Archives;
 pub(crate) use problems::{PreviewFindings, machine_names};
 use quartermaster_mesh_proto::plan::{Contents, FilePlan};
@@ -49,7 +49,7 @@ pub(crate) struct Preview<'a> {
 }
 
 /// What a declaration means for a mesh that has nothing else.
-pub(crate) fn from_nothing(declared: DeclaredState) -> BTreeMap<String, ModuleChange> {
+pub(crate) fn plan_for_empty_mesh(declared: DeclaredState) -> BTreeMap<String, ModuleChange> {
     Change { after: declared, at_once: true, ..Change::default() }.plan(&Snapshot::default())
 }
 
@@ -70,8 +70,9 @@ impl<'a> Preview<'a> {
         let after = before.clone().with(modules);
         let views = [&before, &after];
         let mut plans = Plans::read(views.into_iter().flat_map(MeshView::plans));
-        let has =
-            |placed, test: fn(&Contents) -> bool| plans.get(placed).is_some_and(|plan| test(&plan.contents));
+        let plan_matches = |machine_module, test: fn(&Contents) -> bool| {
+            plans.get(machine_module).is_some_and(|plan| test(&plan.contents))
+        };
 
         // Templates are only loaded for modules whose files can change. Besides the named ones, these are the
         // *providers* of services, if a named module is a *consumer*, which lists the services that it uses
@@ -82,19 +83,29 @@ impl<'a> Preview<'a> {
                 concerned.extend(change.named.keys().filter_map(|node| view.get(node, module)));
             }
         }
-        if concerned.iter().any(|placed| has(*placed, |plan| !plan.provisions.is_empty())) {
+        if concerned
+            .iter()
+            .any(|machine_module| plan_matches(*machine_module, |plan| !plan.provisions.is_empty()))
+        {
             let all = views.into_iter().flat_map(MeshView::all);
-            concerned.extend(all.filter(|placed| has(*placed, |plan| !plan.provides.is_empty())));
+            concerned.extend(
+                all.filter(|machine_module| plan_matches(*machine_module, |plan| !plan.provides.is_empty())),
+            );
         }
 
-        let machines: BTreeSet<_> = concerned.iter().map(|placed| placed.node).collect();
+        let machines: BTreeSet<_> = concerned.iter().map(|machine_module| machine_module.node).collect();
         // Modules on one machine also affect each other: one contributes texts, its `items`, to a
         // *collection* that another's template inserts.
         let neighbours = views.into_iter().flat_map(|view| machines.iter().flat_map(|node| view.on(node)));
-        let linked = neighbours
-            .filter(|placed| has(*placed, |plan| !plan.items.is_empty() || !plan.collections.is_empty()));
+        let sharing_items = neighbours.filter(|machine_module| {
+            plan_matches(*machine_module, |plan| !plan.items.is_empty() || !plan.collections.is_empty())
+        });
 
-        let wanted = concerned.into_iter().chain(linked).map(|placed| (placed.plan, placed.module)).collect();
+        let wanted = concerned
+            .into_iter()
+            .chain(sharing_items)
+            .map(|machine_module| (machine_module.plan, machine_module.module))
+            .collect();
         plans.load(wanted, archives).await;
 
         let [before, after] = [before, after].map(|view| {
@@ -141,30 +152,32 @@ impl<'a> Preview<'a> {
     fn untyped_values(&self, node: &'a str) -> Vec<(&'a str, Problem)> {
         let (before, _) = &self.before;
         let (after, _) = &self.after;
-        let follows_ansible = |placed: MachineModule<'_>| {
+        let follows_ansible = |machine_module: MachineModule<'_>| {
             self.plans
-                .get(placed)
+                .get(machine_module)
                 .is_some_and(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
         };
 
         let mut problems = Vec::new();
-        for placed in after.on(node).filter(|placed| follows_ansible(*placed)) {
-            let Some(old) = before.revision(placed.module) else { continue };
+        for machine_module in after.on(node).filter(|machine_module| follows_ansible(*machine_module)) {
+            let Some(old) = before.revision(machine_module.module) else { continue };
 
             // For a machine that is new to the module, another machine's old plan shows whether the module
             // followed Ansible's rules before.
             let has_module = |other: &&String| old.plan_of(other).is_some();
             let earlier = old.plan_of(node).or_else(|| old.plan_of(old.machines.keys().find(has_module)?));
-            if earlier.is_some_and(|plan| follows_ansible(MachineModule { plan, ..placed })) {
+            if earlier.is_some_and(|plan| follows_ansible(MachineModule { plan, ..machine_module })) {
                 continue;
             }
 
-            let is_kept = |name: &str| {
+            let is_stored_already = |name: &str| {
                 let mut stored = old.values.get(name).into_iter().flat_map(BTreeMap::values);
-                stored.any(|id| placed.inputs.get(name) == Some(id))
+                stored.any(|id| machine_module.inputs.get(name) == Some(id))
             };
-            let warnings = pitfalls::of_kept_values(placed, is_kept);
-            problems.extend(warnings.into_iter().map(|warning| (placed.module, Problem::Pitfall(warning))));
+            let warnings = pitfalls::of_kept_values(machine_module, is_stored_already);
+            problems.extend(
+                warnings.into_iter().map(|warning| (machine_module.module, Problem::Pitfall(warning))),
+            );
         }
         problems
     }

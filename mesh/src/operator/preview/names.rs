@@ -25,7 +25,7 @@ impl<'a> NumberedNames<'a> {
         Self(found)
     }
 
-    fn meant_by(&self, name: &str) -> Option<&'a str> {
+    fn likely_meant(&self, name: &str) -> Option<&'a str> {
         misspells(name, self.0.get(&number_in(name))?.iter().copied().take(MAX_COMPARED))
     }
 }
@@ -36,7 +36,7 @@ fn number_in(name: &str) -> String {
 
 /// Returns warnings about the machines that `is_named` selects. `joined` is empty if the members aren't
 /// known.
-pub(crate) fn doubtful_machines(
+pub(crate) fn machine_name_warnings(
     declared: &DeclaredState,
     joined: &BTreeSet<String>,
     is_named: impl Fn(&str) -> bool,
@@ -52,11 +52,11 @@ pub(crate) fn doubtful_machines(
     let small_groups = declared.groups.values().filter(|group| group.machines.len() <= MAX_WARNINGS);
     let listed: BTreeSet<&String> = small_groups.flat_map(|group| &group.machines).collect();
 
-    let doubt = |node: &String| {
-        let others = || hint(misspells(node, all.union(joined).map(String::as_str)));
+    let warning_for = |node: &String| {
+        let suggestion = || hint(misspells(node, all.union(joined).map(String::as_str)));
         if let Some(module) = unassigned_module(declared, node) {
             let similar =
-                if joined.contains(node) || grouped.contains(node) { String::new() } else { others() };
+                if joined.contains(node) || grouped.contains(node) { String::new() } else { suggestion() };
             return Some(format!(
                 "{node} has values for {module}, but that module is not assigned to it{similar}"
             ));
@@ -67,21 +67,24 @@ pub(crate) fn doubtful_machines(
 
         if grouped.contains(node) {
             let candidates = if listed.contains(node) { &like_joined } else { &like_undeclared };
-            let meant = candidates.meant_by(node)?;
+            let meant = candidates.likely_meant(node)?;
             return Some(format!("no machine named {node} has joined{}", hint(Some(meant))));
         }
-        // A name outside of all groups was typed singly, so it gets a warning even without a similar one.
+        // A name outside of all groups was typed by itself, so it gets a warning even without a similar one.
         if !joined.is_empty() {
-            return Some(format!("no machine named {node} has joined{}", hint(like_joined.meant_by(node))));
+            return Some(format!(
+                "no machine named {node} has joined{}",
+                hint(like_joined.likely_meant(node))
+            ));
         }
 
-        let meant = like_grouped.meant_by(node)?;
+        let meant = like_grouped.likely_meant(node)?;
         Some(format!("{node} is not in any group{}", hint(Some(meant))))
     };
 
-    let mut doubts = all.iter().filter(|node| is_named(node)).filter_map(doubt);
-    let mut warnings: Vec<_> = doubts.by_ref().take(MAX_WARNINGS).collect();
-    if doubts.next().is_some() {
+    let mut all_warnings = all.iter().filter(|node| is_named(node)).filter_map(warning_for);
+    let mut warnings: Vec<_> = all_warnings.by_ref().take(MAX_WARNINGS).collect();
+    if all_warnings.next().is_some() {
         warnings.push(format!("only the first {MAX_WARNINGS} warnings about machine names are shown"));
     }
     warnings

@@ -14,7 +14,7 @@ use super::view::MachineModule;
 use crate::control::state::PLAN;
 
 /// The warnings for one file of a machine.
-pub(super) fn of_template(source: &ContentSource, placed: MachineModule<'_>) -> BTreeSet<String> {
+pub(super) fn of_template(source: &ContentSource, machine_module: MachineModule<'_>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let ContentSource::Template(parsed, _) = source else { return warnings };
     let Some(jinja) = parsed.jinja() else { return warnings };
@@ -25,7 +25,7 @@ pub(super) fn of_template(source: &ContentSource, placed: MachineModule<'_>) -> 
     }
 
     for found in parsed.template.placeholders().filter(|found| found.kind == Kind::Config.name()) {
-        let mut texts = strings(placed, &found.name).into_iter().map(|(text, _)| text);
+        let mut texts = strings(machine_module, &found.name).into_iter().map(|(text, _)| text);
         if let Some(text) = texts.find(|text| Scalar::of(text) == Scalar::Bool(false)) {
             warnings.insert(format!(
                 "{} uses the Jinja rules of version 0.2.0, so `{text}` in config {} counts as true: write \
@@ -37,16 +37,19 @@ pub(super) fn of_template(source: &ContentSource, placed: MachineModule<'_>) -> 
     warnings
 }
 
-/// The warnings for a module that gets its first templates with Ansible's rules. Values that `is_kept` may be
-/// from version 0.2.0, which stored `no` and `"no"` in the same way.
-pub(super) fn of_kept_values(placed: MachineModule<'_>, is_kept: impl Fn(&str) -> bool) -> Vec<String> {
+/// The warnings for a module that gets its first templates with Ansible's rules. Values that are stored
+/// already may be from version 0.2.0, which stored `no` and `"no"` in the same way.
+pub(super) fn of_kept_values(
+    machine_module: MachineModule<'_>,
+    is_stored_already: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let looks_typed =
         |text: &str| matches!(Scalar::of(text), Scalar::Bool(_) | Scalar::Integer(_) | Scalar::Float(_));
 
     let mut warnings = Vec::new();
-    for name in placed.inputs.keys().filter(|name| *name != PLAN && is_kept(name)) {
+    for name in machine_module.inputs.keys().filter(|name| *name != PLAN && is_stored_already(name)) {
         let untyped =
-            strings(placed, name).into_iter().find(|(text, is_typed)| !is_typed && looks_typed(text));
+            strings(machine_module, name).into_iter().find(|(text, is_typed)| !is_typed && looks_typed(text));
         if let Some((text, _)) = untyped {
             warnings.push(format!(
                 "`{text}` in config {name} is stored as a string, so Jinja treats it as true and not as a \
@@ -58,8 +61,8 @@ pub(super) fn of_kept_values(placed: MachineModule<'_>, is_kept: impl Fn(&str) -
 }
 
 /// The strings at any depth of a config value, each with whether it has the type that YAML gives it.
-fn strings(placed: MachineModule<'_>, name: &str) -> Vec<(String, bool)> {
-    let stored = placed.inputs.get(name).map(|id| placed.texts.text(*id));
+fn strings(machine_module: MachineModule<'_>, name: &str) -> Vec<(String, bool)> {
+    let stored = machine_module.inputs.get(name).map(|id| machine_module.texts.text(*id));
     let Some(Ok(value)) = stored.map(|text| Json::from_bucket(text.as_bytes())) else { return Vec::new() };
 
     let texts = tokens(value.get()).filter(|token| token.starts_with('"'));

@@ -31,7 +31,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy)]
 pub(crate) struct Archives<'a> {
     pub connection: Option<&'a BrokerConnection>,
-    /// Those that needn't be fetched.
+    /// Templates that needn't be fetched.
     pub known: &'a BTreeMap<Digest, Templates>,
 }
 
@@ -88,17 +88,16 @@ impl Plans {
         found
     }
 
-    pub(super) fn get(&self, placed: MachineModule<'_>) -> Option<&Plan> {
-        self.plans.get(&placed.plan)?.as_ref()
+    pub(super) fn get(&self, machine_module: MachineModule<'_>) -> Option<&Plan> {
+        self.plans.get(&machine_module.plan)?.as_ref()
     }
 
-    pub(super) fn loaded(&self, placed: MachineModule<'_>) -> Option<&LoadedModule> {
-        self.loaded.get(&placed.plan).map(Rc::as_ref)
+    pub(super) fn loaded(&self, machine_module: MachineModule<'_>) -> Option<&LoadedModule> {
+        self.loaded.get(&machine_module.plan).map(Rc::as_ref)
     }
 
     /// Loads the templates of these plans, each with the name of its module.
     pub(super) async fn load(&mut self, wanted: BTreeMap<TextId, &str>, archives: Archives<'_>) {
-        // Plans that differ only in their placement share their templates and results.
         let mut distinct: Vec<(&str, &Plan, Rc<LoadedModule>)> = Vec::new();
 
         for (id, module) in wanted {
@@ -132,8 +131,8 @@ impl Plans {
             return consumers;
         }
 
-        for placed @ MachineModule { node, module, .. } in view.all() {
-            if let Some(plan) = self.get(placed).filter(|plan| !plan.contents.provisions.is_empty())
+        for machine_module @ MachineModule { node, module, .. } in view.all() {
+            if let Some(plan) = self.get(machine_module).filter(|plan| !plan.contents.provisions.is_empty())
                 && let Ok(key) = key::module_key(node, module)
             {
                 let planned = Planned::Plan(Box::new(plan.clone()));

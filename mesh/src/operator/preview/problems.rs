@@ -59,7 +59,7 @@ pub(crate) struct PreviewFindings {
 
 impl PreviewFindings {
     /// Returns the warnings, unless there is a fault.
-    pub(crate) fn accept(self) -> Result<Vec<String>, MeshError> {
+    pub(crate) fn warnings_unless_faulty(self) -> Result<Vec<String>, MeshError> {
         if self.faults.is_empty() { Ok(self.warnings) } else { Err(MeshError::Refused(self.faults)) }
     }
 }
@@ -71,7 +71,7 @@ pub(super) struct ProblemList<'a>(BTreeMap<(&'a str, Problem, bool), Vec<String>
 impl Problem {
     /// Whether this counts as a problem that the machine already had, and so doesn't refuse the change. A
     /// file that fails may fail in another way afterwards, so that it can be repaired step by step.
-    fn continues(&self, earlier: &Self) -> bool {
+    fn is_same_problem_as(&self, earlier: &Self) -> bool {
         match (self, earlier) {
             (Self::Fails { place: Some(place), .. }, Self::Fails { place: Some(before), .. }) => {
                 place == before
@@ -86,8 +86,8 @@ impl Problem {
 }
 
 impl<'a> ProblemList<'a> {
-    /// Adds a machine's problems. One that it has already is *live*, and is only reported for a module that
-    /// `is_named`, which means that the change sets its files or values.
+    /// Adds a machine's problems. One that it had before is only reported for a module whose files or values
+    /// the change sets.
     pub(super) fn add(
         &mut self,
         node: &str,
@@ -96,16 +96,17 @@ impl<'a> ProblemList<'a> {
         is_named: impl Fn(&str) -> bool,
     ) {
         for (module, problem) in after.problems {
-            let is_live = before.problems_of(module).any(|earlier| problem.continues(earlier));
-            if !is_live || is_named(module) {
-                self.0.entry((module, problem, is_live)).or_default().push(node.to_owned());
+            let existed_before =
+                before.problems_of(module).any(|earlier| problem.is_same_problem_as(earlier));
+            if !existed_before || is_named(module) {
+                self.0.entry((module, problem, existed_before)).or_default().push(node.to_owned());
             }
         }
     }
 
     pub(super) fn describe(self, locate: Locate<'_>) -> PreviewFindings {
         let mut found = PreviewFindings::default();
-        for ((module, problem, is_live), machines) in self.0 {
+        for ((module, problem, existed_before), machines) in self.0 {
             let names = machine_names(&machines);
             let node = machines.first().map_or("", String::as_str);
             let source = locate(node, module, None);
@@ -148,7 +149,7 @@ impl<'a> ProblemList<'a> {
                 }
             };
 
-            match (is_certain, is_live) {
+            match (is_certain, existed_before) {
                 (_, true) if is_silent => {
                     found.warnings.push(format!("already wrong before this change: {text}"));
                 }

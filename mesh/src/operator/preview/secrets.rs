@@ -21,7 +21,7 @@ pub(crate) struct SecretReaders<'a> {
     declared: &'a DeclaredState,
     targets: Targets,
     /// Machines by `own/MODULE/NAME`. A module that is assigned to an empty group has none.
-    own: BTreeMap<String, BTreeSet<String>>,
+    readers_by_secret: BTreeMap<String, BTreeSet<String>>,
     /// The general names and machines whose plan has a rollout policy.
     with_policy: BTreeSet<(String, String)>,
     /// The credentials that modules need for their providers.
@@ -47,11 +47,11 @@ pub(crate) struct SecretPreview {
 impl<'a> SecretReaders<'a> {
     pub(crate) fn new(declared: &'a DeclaredState) -> Self {
         let targets = Targets::of(declared);
-        let mut own = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut readers_by_secret = BTreeMap::<_, BTreeSet<_>>::new();
         let mut with_policy = BTreeSet::new();
         let mut credentials = BTreeSet::new();
 
-        for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+        for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.is_plan()) {
             for (target, text) in plans {
                 let Some(plan) = read_plan(text).filter(Plan::needs_vault) else { continue };
                 let mut machines = declared.machines(target);
@@ -65,7 +65,7 @@ impl<'a> SecretReaders<'a> {
                     if plan.contents.rollout_policy().is_some() {
                         with_policy.extend(machines.iter().map(|node| (name.clone(), node.clone())));
                     }
-                    own.entry(name).or_default().extend(machines.iter().cloned());
+                    readers_by_secret.entry(name).or_default().extend(machines.iter().cloned());
                 }
                 for entry in
                     plan.contents.provisions.iter().filter(|entry| entry.credential != Credential::None)
@@ -74,30 +74,32 @@ impl<'a> SecretReaders<'a> {
                 }
             }
         }
-        Self { declared, targets, own, with_policy, credentials }
+        Self { declared, targets, readers_by_secret, with_policy, credentials }
     }
 
     /// Says why no machine can get a secret, if that is so.
-    pub(crate) fn fault(&self, secret: &str) -> Option<String> {
+    pub(crate) fn why_unused(&self, secret: &str) -> Option<String> {
         let unused = || format!("no assigned module uses the secret {secret}");
-        let (general, target) = match secret.parse().ok()? {
+        let (general_name, target) = match secret.parse().ok()? {
             SecretName::Own { module, name, node } => (format!("own/{module}/{name}"), node),
             SecretName::Provision(binding) | SecretName::Pair(binding) => {
                 return (!self.credentials.contains(&binding)).then(unused);
             }
         };
-        let Some(readers) = self.own.get(&general) else {
-            return Some(unused() + &hint(near(&general, self.own.keys().map(String::as_str))));
+        let Some(readers) = self.readers_by_secret.get(&general_name) else {
+            return Some(
+                unused() + &hint(near(&general_name, self.readers_by_secret.keys().map(String::as_str))),
+            );
         };
 
         let target = target?;
         let groups = &self.declared.groups;
         let why = match groups.get(&target) {
-            _ if target == ALL => format!("for all machines, write {general}"),
+            _ if target == ALL => format!("for all machines, write {general_name}"),
             _ if readers.contains(&target) => return None,
             // An empty group may get its machines later.
             Some(group) if group.machines.is_empty() || !group.machines.is_disjoint(readers) => return None,
-            Some(_) => format!("no machine of {target} uses {general}"),
+            Some(_) => format!("no machine of {target} uses {general_name}"),
             None if target.starts_with('@') => {
                 format!(
                     "there is no group {target}{}",
@@ -106,21 +108,21 @@ impl<'a> SecretReaders<'a> {
             }
             None => {
                 let known = readers.iter().chain(groups.keys()).map(String::as_str);
-                format!("{target} does not use {general}{}", hint(near(&target, known)))
+                format!("{target} does not use {general_name}{}", hint(near(&target, known)))
             }
         };
         Some(format!("no machine can get the secret {secret}: {why}"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.own.is_empty()
+        self.readers_by_secret.is_empty()
     }
 
     /// The name under which a machine finds a secret among the `stored` ones.
-    fn source(&self, general: &str, node: &str, stored: &BTreeSet<String>) -> Option<String> {
+    fn source(&self, general_name: &str, node: &str, stored: &BTreeSet<String>) -> Option<String> {
         let groups = self.targets.get(node).iter().filter(|target| *target != node && *target != ALL);
         let groups: Vec<_> = groups.cloned().collect();
-        secret_names(general, node, &groups).into_iter().find(|name| stored.contains(name))
+        secret_names(general_name, node, &groups).into_iter().find(|name| stored.contains(name))
     }
 
     /// What happens if this name is set or deleted in a vault that has the `stored` ones.
@@ -131,10 +133,10 @@ impl<'a> SecretReaders<'a> {
         stored: &BTreeSet<String>,
         preview: &Preview<'_>,
     ) -> SecretPreview {
-        let (general, target) = split_target(name);
+        let (general_name, target) = split_target(name);
         let is_for_one_machine = target.is_some() && group_of(name).is_none();
-        let (_, short) = general.rsplit_once('/').unwrap_or_default();
-        let label = format!("<secret:{short}>");
+        let (_, secret_name) = general_name.rsplit_once('/').unwrap_or_default();
+        let label = format!("<secret:{secret_name}>");
 
         let mut after = stored.clone();
         if deleted {
@@ -152,9 +154,9 @@ impl<'a> SecretReaders<'a> {
             staged: false,
             files: BTreeSet::new(),
         };
-        for node in self.own.get(general).into_iter().flatten() {
-            let old = self.source(general, node, stored);
-            let new = self.source(general, node, &after);
+        for node in self.readers_by_secret.get(general_name).into_iter().flatten() {
+            let old = self.source(general_name, node, stored);
+            let new = self.source(general_name, node, &after);
             let in_effect = if deleted { &old } else { &new };
             if in_effect.as_deref() != Some(name) {
                 continue;
@@ -166,7 +168,7 @@ impl<'a> SecretReaders<'a> {
                 continue;
             };
 
-            let has_policy = self.with_policy.contains(&(general.to_owned(), node.clone()));
+            let has_policy = self.with_policy.contains(&(general_name.to_owned(), node.clone()));
             effect.staged |= has_policy && !is_for_one_machine;
             effect.replacements.extend(deleted.then_some(new));
             for (path, file) in preview.machine(node).files {
@@ -180,25 +182,27 @@ impl<'a> SecretReaders<'a> {
     }
 
     /// The secret that machines would get in place of `name`, which is not `stored`, with the names of those
-    /// machines. Those that have got the same in place of it `before` are left out.
+    /// machines. Machines that already had a fallback `before` are left out.
     pub(crate) fn new_fallback(
         &self,
         name: &str,
         before: &SecretReaders<'_>,
         stored: &BTreeSet<String>,
     ) -> Option<(String, String)> {
-        let (general, _) = split_target(name);
+        let (general_name, _) = split_target(name);
         let mut with_name = stored.clone();
         with_name.insert(name.to_owned());
 
         let fallback = |readers: &SecretReaders<'_>, node: &String| {
-            let is_reader = readers.own.get(general).is_some_and(|nodes| nodes.contains(node));
-            let is_meant = is_reader && readers.source(general, node, &with_name).as_deref() == Some(name);
-            readers.source(general, node, stored).filter(|_| is_meant)
+            let is_reader =
+                readers.readers_by_secret.get(general_name).is_some_and(|nodes| nodes.contains(node));
+            let would_get_it =
+                is_reader && readers.source(general_name, node, &with_name).as_deref() == Some(name);
+            readers.source(general_name, node, stored).filter(|_| would_get_it)
         };
 
         let mut machines = BTreeMap::<String, Vec<String>>::new();
-        for node in self.own.get(general)? {
+        for node in self.readers_by_secret.get(general_name)? {
             if let Some(other) = fallback(self, node).filter(|_| fallback(before, node).is_none()) {
                 machines.entry(other).or_default().push(node.clone());
             }
@@ -207,9 +211,9 @@ impl<'a> SecretReaders<'a> {
     }
 
     /// The secrets that machines would wait for, each with the names of those machines.
-    pub(crate) fn lacking(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
+    pub(crate) fn awaited_secrets(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
         let mut found = BTreeMap::new();
-        for (name, readers) in self.own.iter().filter(|(name, _)| !stored.contains(*name)) {
+        for (name, readers) in self.readers_by_secret.iter().filter(|(name, _)| !stored.contains(*name)) {
             let waiting: Vec<_> =
                 readers.iter().filter(|node| self.source(name, node, stored).is_none()).cloned().collect();
             if !waiting.is_empty() {
@@ -221,11 +225,19 @@ impl<'a> SecretReaders<'a> {
 
     /// A line for each secret that machines get from another group than `before`. The diff of their files
     /// can't show that, because it has the same label in place of both values.
-    pub(crate) fn moves(&self, before: &SecretReaders<'_>, stored: &BTreeSet<String>) -> Vec<String> {
+    pub(crate) fn source_change_warnings(
+        &self,
+        before: &SecretReaders<'_>,
+        stored: &BTreeSet<String>,
+    ) -> Vec<String> {
         let mut moved = BTreeMap::<_, Vec<String>>::new();
-        for (name, readers) in &self.own {
-            let kept = before.own.get(name).into_iter().flat_map(|earlier| earlier.intersection(readers));
-            for node in kept.filter(|node| before.targets.get(node) != self.targets.get(node)) {
+        for (name, readers) in &self.readers_by_secret {
+            let staying_readers = before
+                .readers_by_secret
+                .get(name)
+                .into_iter()
+                .flat_map(|earlier| earlier.intersection(readers));
+            for node in staying_readers.filter(|node| before.targets.get(node) != self.targets.get(node)) {
                 if let Some(old) = before.source(name, node, stored)
                     && let Some(new) = self.source(name, node, stored)
                     && old != new

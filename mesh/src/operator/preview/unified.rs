@@ -29,7 +29,7 @@ pub(super) fn unified(path: &str, old: Option<&str>, new: Option<&str>, context:
     header + printed.splitn(3, '\n').nth(2).unwrap_or_default()
 }
 
-/// It compares pairs of neighbouring lines, so that another order counts too.
+/// Pairs of neighboring lines are compared, so that another order counts too.
 fn is_rewritten(old: &str, new: &str) -> bool {
     fn pairs(text: &str) -> HashSet<(&str, &str)> {
         text.lines().zip(text.lines().skip(1)).collect()
