@@ -55,10 +55,9 @@ pub(crate) fn object_name(base: &str, digest: &Digest) -> String {
     format!("{base}-{}.tar", digest.hex().get(..12).unwrap_or_default())
 }
 
-/// Size of a chunk of an object, in bytes.
-const CHUNK: usize = 128 * 1024;
+const CHUNK_BYTES: usize = 128 * 1024;
 /// Largest description of an object that is read, in bytes.
-const MAX_INFO: usize = 64 * 1024;
+const MAX_INFO_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
@@ -95,29 +94,29 @@ pub async fn publish_archive(
     }
 
     let digest = Digest::of(&bytes);
-    let as_stored = format!("SHA-256={}", URL_SAFE.encode(Sha256::digest(&bytes)));
+    let stored_digest = format!("SHA-256={}", URL_SAFE.encode(Sha256::digest(&bytes)));
     let info_subject = info_subject(name);
     let before = info(connection, &info_subject).await?;
-    if before.as_ref().is_some_and(|before| !before.deleted && before.digest == as_stored) {
+    if before.as_ref().is_some_and(|before| !before.deleted && before.digest == stored_digest) {
         return Ok(Published { reference, digest, is_new: false });
     }
 
     let nuid = Uuid::new_v4().simple().to_string();
     let bytes = Bytes::from(bytes);
-    for chunk in bytes.chunks(CHUNK) {
+    for chunk in bytes.chunks(CHUNK_BYTES) {
         publish(connection, format!("$O.{bucket}.C.{nuid}"), HeaderMap::new(), bytes.slice_ref(chunk), name)
             .await?;
     }
 
     let info = json!({
         "name": name,
-        "options": {"max_chunk_size": CHUNK},
+        "options": {"max_chunk_size": CHUNK_BYTES},
         "bucket": bucket,
         "nuid": nuid,
         "size": bytes.len(),
-        "chunks": bytes.len().div_ceil(CHUNK),
+        "chunks": bytes.len().div_ceil(CHUNK_BYTES),
         "mtime": Timestamp::now().to_string(),
-        "digest": as_stored,
+        "digest": stored_digest,
     });
 
     // The rollup makes the broker drop the earlier description.
@@ -142,7 +141,7 @@ fn info_subject(name: &str) -> String {
 async fn info(connection: &BrokerConnection, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {
     let stream = format!("OBJ_{}", key::TEMPLATES);
     let target = StreamFilter { stream, filter: info_subject.to_owned(), is_bucket: false };
-    let found = read_current(connection, &target, MAX_INFO).await;
+    let found = read_current(connection, &target, MAX_INFO_BYTES).await;
     let found = found.map_err(|error| match error {
         ConsumerError::NoStream => MeshError::NoStream(format!("object store {}", key::TEMPLATES)),
         _ => MeshError::NoAnswer(format!("reading {}", key::TEMPLATES)),

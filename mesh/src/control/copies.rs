@@ -54,11 +54,11 @@ pub(crate) async fn copy_archives(mesh: &BrokerConnection, store: &StateStore) {
         let fetched = Fetcher::new(Some(mesh.clone())).fetch(&reference).await;
         let Some(bytes) = fetched.or_log("copy an archive") else { continue };
 
-        // The file is only written if the closure agrees. `sweep` deletes archives that no plan uses any
-        // more.
         store.copy.write(&file, &bytes, || Digest::of(&bytes).hex() == *sha256);
         if store.latest().check_all_readable().is_ok() {
-            store.copy.sweep(ARCHIVES, |kept| archives.iter().any(|archive| archive.sha256 == kept));
+            store
+                .copy
+                .sweep(ARCHIVES, |file_digest| archives.iter().any(|archive| archive.sha256 == file_digest));
         }
     }
 }
@@ -91,11 +91,11 @@ async fn restore_archives(
 /// Gives both the broker and the copy the validly signed entry with the highest serial number, for each key.
 async fn sync_registry(mesh: &BrokerConnection, store: &StateStore) -> Result<(), MeshError> {
     let copied = store.copy.read(StateCopy::REGISTRY_FILE).unwrap_or_default();
-    let mut kept: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
+    let mut copied_entries: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
     let rows = read_entries(mesh, REGISTRY, ">").await?;
 
     // The write names the revision that was read, so that it can't replace a newer entry.
-    for (key, (serial, entry)) in &kept {
+    for (key, (serial, entry)) in &copied_entries {
         let row = rows.iter().find(|row| row.key == *key);
         let broker_serial = row.and_then(|row| row.serial(&store.pin).ok());
         let is_lost = broker_serial.is_none_or(|found| found < *serial);
@@ -107,23 +107,22 @@ async fn sync_registry(mesh: &BrokerConnection, store: &StateStore) -> Result<()
 
     for row in rows {
         let Ok(serial) = row.serial(&store.pin) else { continue };
-        let is_newer = kept.get(&row.key).is_none_or(|(known, _)| serial > *known);
+        let is_newer = copied_entries.get(&row.key).is_none_or(|(known, _)| serial > *known);
 
         if is_newer {
             let value = row.value.map(|value| String::from_utf8_lossy(&value).into_owned());
             let entry =
                 EntryWrite { signature: row.signature, ..EntryWrite::new(REGISTRY, &row.key, value, None) };
-            kept.insert(row.key, (serial, entry));
+            copied_entries.insert(row.key, (serial, entry));
         }
     }
 
-    let text = encode(&kept);
+    let text = encode(&copied_entries);
     store.copy.write(StateCopy::REGISTRY_FILE, &text, || text != copied);
     Ok(())
 }
 
-/// Each provider, a module that offers a service to other modules, has a bucket for the values that it gives
-/// them. Returns true if one of these buckets is new.
+/// Returns true if one of the buckets is new.
 async fn create_provider_buckets(mesh: &BrokerConnection, snapshot: &Snapshot) -> Result<bool, MeshError> {
     let mut has_new_bucket = false;
     for (name, module) in &snapshot.modules {

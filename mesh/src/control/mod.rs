@@ -16,7 +16,8 @@ pub(crate) mod state;
 pub(crate) mod status_poll;
 pub mod versions;
 
-/// The seeds of a simulation. `QM_SIM_SEEDS` sets another number of them. The last one printed has failed.
+/// The seeds of a simulation. `QM_SIM_SEEDS` overrides their number. After a failure, the last seed that was
+/// printed is the one to repeat.
 #[cfg(test)]
 fn seeds(usual: u64) -> impl Iterator<Item = u64> {
     let count = std::env::var("QM_SIM_SEEDS").map_or(usual, |count| count.parse().unwrap());

@@ -51,7 +51,7 @@ pub async fn prepare(
 ) -> Result<Vec<PreparedStore>, MeshError> {
     let mut stores = Vec::new();
     for bucket in BUCKETS {
-        stores.push(make_bucket(connection, bucket, replicas).await?);
+        stores.push(create_bucket(connection, bucket, replicas).await?);
     }
 
     let objects = key::TEMPLATES;
@@ -64,7 +64,7 @@ pub async fn prepare(
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(connection, objects, objects_config, |_| None).await?);
+    stores.push(create_or_correct_stream(connection, objects, objects_config, |_| None).await?);
 
     let changed = stream::Config {
         name: key::CHANGED_STREAM.to_owned(),
@@ -73,14 +73,15 @@ pub async fn prepare(
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(connection, key::CHANGED_STREAM, changed, one_per_subject).await?);
+    stores
+        .push(create_or_correct_stream(connection, key::CHANGED_STREAM, changed, history_difference).await?);
 
     Ok(stores)
 }
 
 /// Like [`prepare`], with everything for joining, groups and rollouts. Call it again after a provider's
 /// bucket was created.
-pub(crate) async fn prepare_service(
+pub(crate) async fn create_missing_stores(
     Connections { mesh, state }: &Connections,
     replicas: usize,
 ) -> Result<Vec<PreparedStore>, MeshError> {
@@ -89,10 +90,10 @@ pub(crate) async fn prepare_service(
         limit_size(mesh, bucket).await?;
     }
     for bucket in [key::DECLARED, key::MEMBERS, key::ROLLOUTS] {
-        stores.push(make_bucket(state, bucket, replicas).await?);
+        stores.push(create_bucket(state, bucket, replicas).await?);
     }
 
-    announce_registry(mesh).await?;
+    enable_registry_notices(mesh).await?;
     prepare_machines_stream(mesh, replicas).await?;
     Ok(stores)
 }
@@ -113,12 +114,12 @@ async fn limit_size(mesh: &BrokerConnection, bucket: &str) -> Result<(), MeshErr
 
 /// Makes the broker send a notice without the value for each new entry, which wakes the machines that read
 /// it.
-fn notices(filter: String) -> stream::Republish {
+fn republish_as_notices(filter: String) -> stream::Republish {
     stream::Republish { destination: notice_subject(&filter), source: filter, headers_only: true }
 }
 
-async fn announce_registry(mesh: &BrokerConnection) -> Result<(), MeshError> {
-    let republish = Some(notices(key::kv_subject(key::REGISTRY, ">")));
+async fn enable_registry_notices(mesh: &BrokerConnection) -> Result<(), MeshError> {
+    let republish = Some(republish_as_notices(key::kv_subject(key::REGISTRY, ">")));
     if let Some(config) = stream_config(mesh, &kv_stream(key::REGISTRY)).await?
         && config.republish != republish
     {
@@ -148,11 +149,11 @@ async fn prepare_machines_stream(mesh: &BrokerConnection, replicas: usize) -> Re
         ..stream::Config::default()
     });
     config.sources = Some(machine_sources(&streams));
-    // Only the last one is read. With a limit of one, a new consumer would scan the stream instead of using
-    // its index.
+    // Only the last message of a subject is read. But with a limit of one, a new consumer would scan the
+    // stream instead of using its index.
     config.max_messages_per_subject = 2;
     config.allow_direct = true;
-    config.republish = Some(notices(format!("{}.>", key::MACHINES)));
+    config.republish = Some(republish_as_notices(format!("{}.>", key::MACHINES)));
 
     let written = match existing {
         Some(existing) if existing == config => return Ok(()),
@@ -201,11 +202,11 @@ pub(crate) async fn create_provider_bucket(
 ) -> Result<PreparedStore, MeshError> {
     let assignments = stream_config(connection, &kv_stream(key::ASSIGNMENTS)).await?;
     let replicas = assignments.map_or(1, |config| config.num_replicas);
-    make_bucket(connection, &key::bound_bucket(provider), replicas).await
+    create_bucket(connection, &key::bound_bucket(provider), replicas).await
 }
 
 /// Creates a bucket with the standard configuration of the NATS key-value store.
-async fn make_bucket(
+async fn create_bucket(
     connection: &BrokerConnection,
     bucket: &str,
     replicas: usize,
@@ -222,12 +223,12 @@ async fn make_bucket(
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    make(connection, bucket, config, one_per_subject).await
+    create_or_correct_stream(connection, bucket, config, history_difference).await
 }
 
 /// Creates a stream, or corrects the consumer limit, the rollups and the replicas of an existing one. `check`
 /// describes any other difference that matters.
-async fn make(
+async fn create_or_correct_stream(
     connection: &BrokerConnection,
     name: &str,
     config: stream::Config,
@@ -247,7 +248,7 @@ async fn make(
         existing.allow_rollup &= config.allow_rollup;
         existing.max_consumers = MAX_CONSUMERS;
         if let Err(error) = connection.jetstream().update_stream(existing).await {
-            differences.push(keeps_limit(&name, &error)?);
+            differences.push(describe_fixed_consumer_limit(&name, &error)?);
         }
     }
     if let Some(refusal) = raise_replicas(connection, &config.name, config.num_replicas).await? {
@@ -275,7 +276,7 @@ async fn raise_replicas(
 }
 
 /// Describes a stream whose consumer limit can't be changed. Some versions of nats-server refuse that.
-fn keeps_limit(name: &str, error: &UpdateStreamError) -> Result<String, MeshError> {
+fn describe_fixed_consumer_limit(name: &str, error: &UpdateStreamError) -> Result<String, MeshError> {
     match error.kind() {
         CreateStreamErrorKind::JetStream(why) => Ok(format!(
             "has a consumer limit that is only enough for 500 machines, because the broker refused a higher \
@@ -289,7 +290,7 @@ fn refused(name: &str, error: &dyn std::error::Error) -> MeshError {
     MeshError::Broker { what: name.to_owned(), why: error.to_string() }
 }
 
-fn one_per_subject(config: &stream::Config) -> Option<String> {
+fn history_difference(config: &stream::Config) -> Option<String> {
     let history = config.max_messages_per_subject;
     (history != 1).then(|| format!("has a history of {history} values for each key instead of one"))
 }
@@ -355,8 +356,11 @@ mod tests {
     fn a_broker_that_cannot_raise_the_limit_of_consumers_is_no_error() {
         let answer = r#"{"code":500,"err_code":10052,"description":"stream configuration update can not change MaxConsumers"}"#;
         let error: async_nats::jetstream::Error = serde_json::from_str(answer).unwrap();
-        let said = keeps_limit("b", &error.into()).unwrap();
+        let said = describe_fixed_consumer_limit("b", &error.into()).unwrap();
         assert!(said.contains("can not change MaxConsumers"), "{said}");
-        assert!(keeps_limit("b", &UpdateStreamError::new(CreateStreamErrorKind::TimedOut)).is_err());
+        assert!(
+            describe_fixed_consumer_limit("b", &UpdateStreamError::new(CreateStreamErrorKind::TimedOut))
+                .is_err()
+        );
     }
 }

@@ -25,7 +25,7 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
 /// How long to wait for another instance of `serve` after a reply.
-const NEXT_INSTANCE: Duration = Duration::from_millis(100);
+const NEXT_INSTANCE_TIMEOUT: Duration = Duration::from_millis(100);
 /// With more machines than this, all reports are read at once.
 const FEW_MACHINES: usize = 16;
 
@@ -88,8 +88,9 @@ pub(crate) async fn reported_releases(
     let reports = entries.iter().filter_map(|entry| {
         let report = Report::read(entry.value.as_deref()?).or_log("read a report")?;
         // A machine can only write its own keys, but any name into a report.
-        let is_own = entry.key.split('.').next() == Some(esc(&report.node).as_str());
-        (is_own && nodes.contains(&report.node)).then_some((report.node, Release::Supported(report.version)))
+        let is_from_named_machine = entry.key.split('.').next() == Some(esc(&report.node).as_str());
+        (is_from_named_machine && nodes.contains(&report.node))
+            .then_some((report.node, Release::Supported(report.version)))
     });
     Ok(reports.collect())
 }
@@ -119,7 +120,7 @@ async fn oldest_stated_version(state: &BrokerConnection) -> Result<Option<Progra
     while let Ok(Some(reply)) = timeout(limit, replies.next()).await {
         // The broker's reply, that nobody listens, has no version.
         versions.extend(decode::<ProgramVersion>(&reply.payload).ok());
-        limit = NEXT_INSTANCE;
+        limit = NEXT_INSTANCE_TIMEOUT;
     }
     Ok(versions.pop_first())
 }

@@ -32,9 +32,8 @@ pub(crate) const FOREVER: i64 = u32::MAX as i64;
 const EPOCH_SIZE: usize = 4_000;
 /// The broker accepts the JWTs of this many epochs: the present one and the one before.
 const VALID_EPOCHS: u32 = 2;
-/// How long to wait for the reply of the first broker, and then for each further one.
-const FIRST_REPLY: Duration = Duration::from_secs(5);
-const NEXT_REPLY: Duration = Duration::from_millis(100);
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const NEXT_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -103,7 +102,7 @@ impl AccessList {
     /// Drops the revocations that are no longer needed, and begins new epochs until the others fit.
     pub(crate) fn trim(&mut self, now: i64) {
         self.drop_obsolete(now);
-        while !self.fits() {
+        while !self.fits_in_jwt() {
             self.epoch += 1;
             self.drop_obsolete(now);
         }
@@ -122,7 +121,7 @@ impl AccessList {
 
     /// Whether the revocations are few enough. Permanent ones don't count, because no new epoch would drop
     /// them.
-    fn fits(&self) -> bool {
+    fn fits_in_jwt(&self) -> bool {
         let expiring = self.revoked.iter().filter(|(_, until)| **until != FOREVER);
         let of_this_epoch = expiring.clone().filter(|(key, _)| self.epoch_of(key) >= self.epoch);
 
@@ -186,23 +185,23 @@ pub(crate) async fn account_jwts(system: &BrokerConnection, account: &str) -> Re
 impl BrokerConnection {
     /// Sends a request that every broker of a cluster answers.
     pub(crate) async fn ask_brokers(&self, subject: String) -> Result<Vec<Bytes>, MeshError> {
-        let lost = || MeshError::NoAnswer(subject.clone());
+        let no_answer = || MeshError::NoAnswer(subject.clone());
         let inbox = self.client().new_inbox();
 
         let subscribed = self.client().subscribe(inbox.clone()).await;
-        let mut messages = subscribed.or_log("ask the brokers").ok_or_else(lost)?;
+        let mut messages = subscribed.or_log("ask the brokers").ok_or_else(no_answer)?;
         let published = self.client().publish_with_reply(subject.clone(), inbox, Bytes::new()).await;
-        published.or_log("ask the brokers").ok_or_else(lost)?;
+        published.or_log("ask the brokers").ok_or_else(no_answer)?;
 
         // The number of brokers isn't known, so the replies end with a pause.
         let mut replies = Vec::new();
-        let mut timeout = FIRST_REPLY;
+        let mut timeout = FIRST_REPLY_TIMEOUT;
         while let Ok(Some(reply)) = tokio::time::timeout(timeout, messages.next()).await {
             replies.push(reply.payload);
-            timeout = NEXT_REPLY;
+            timeout = NEXT_REPLY_TIMEOUT;
         }
 
-        if replies.is_empty() { Err(lost()) } else { Ok(replies) }
+        if replies.is_empty() { Err(no_answer()) } else { Ok(replies) }
     }
 }
 

@@ -26,7 +26,7 @@ use super::file::{Line, Writer, encode_line, first_line, parse};
 use crate::join::JoinTrust;
 
 /// The file is written again when it has grown by its size plus this many bytes.
-const SLACK: usize = 4 * 1024 * 1024;
+const REWRITE_SLACK_BYTES: usize = 4 * 1024 * 1024;
 /// Largest file of members, in bytes.
 const MAX_FILE: u64 = 512 * 1024 * 1024;
 
@@ -38,8 +38,8 @@ pub(crate) struct MemberCache {
     /// versions.
     pub access: Vec<(Access, SignedText)>,
     file: Option<PathBuf>,
-    /// Bytes that can be appended before the file is written again.
-    room: usize,
+    /// The file is written anew when these are used up.
+    appendable_bytes: usize,
     has_warned: bool,
 }
 
@@ -74,9 +74,10 @@ impl MemberCache {
 
         // A bad signature is only an error if the file has members under this key. Otherwise it may come from
         // another mesh, or from before the controller's key was replaced.
-        let is_ours =
-            |member: &MeshMember| member.request.keys.mesh == pin || member_cache.decided(member).is_some();
-        if member_cache.members.values().any(is_ours) {
+        let is_of_this_mesh = |member: &MeshMember| {
+            member.request.keys.mesh == pin || member_cache.last_decision_serial(member).is_some()
+        };
+        if member_cache.members.values().any(is_of_this_mesh) {
             return Err(Writer::Export.unreadable(*line, "invalid signature"));
         }
 
@@ -115,25 +116,26 @@ impl MemberCache {
         first_line().into_iter().chain(records).collect()
     }
 
-    /// Adds a line to the file, or writes the whole file again if it has no room left. The broker has the
+    /// Adds a line to the file, or writes the whole file again if it has grown too much. The broker has the
     /// original, so a failure is only logged.
     fn append(&mut self, line: &Line, is_synced: bool) {
         let Some(path) = self.file.clone() else { return };
         let line = encode_line(line);
 
         let mut write = || -> io::Result<()> {
-            // The room stays 0 if a write fails, so that the next change writes the whole file.
-            let Some(room) = std::mem::take(&mut self.room).checked_sub(line.len()) else {
+            // The count stays 0 if a write fails, so that the next change writes the whole file.
+            let Some(appendable_bytes) = std::mem::take(&mut self.appendable_bytes).checked_sub(line.len())
+            else {
                 durable::create_private_folder(path.parent().unwrap_or(&path))?;
                 let text = self.text();
                 durable::replace(&path, &text)?;
-                self.room = text.len() + SLACK;
+                self.appendable_bytes = text.len() + REWRITE_SLACK_BYTES;
                 return Ok(());
             };
 
             let mut file = OpenOptions::new().append(true).mode(0o600).open(&path)?;
             file.write_all(&line)?;
-            self.room = room;
+            self.appendable_bytes = appendable_bytes;
             if is_synced { file.sync_data() } else { Ok(()) }
         };
 
@@ -146,7 +148,7 @@ impl MemberCache {
     }
 
     /// The serial number with which the controller has last accepted or removed these keys.
-    pub(crate) fn decided(&self, member: &MeshMember) -> Option<u64> {
+    pub(crate) fn last_decision_serial(&self, member: &MeshMember) -> Option<u64> {
         let keys = encode(&member.request.keys);
         let serial = |signature: &Option<String>, purpose| {
             verify(signature.as_deref(), &self.pins, purpose, &keys).ok()
@@ -154,14 +156,14 @@ impl MemberCache {
         serial(&member.accepted, purpose::ACCEPT).max(serial(&member.removed, purpose::REMOVE))
     }
 
-    /// Whether a record is newer than another of the same name, which has no right to replace it then.
+    /// Whether a record is newer than another of the same name, and so must not be replaced by it.
     pub(crate) fn outranks(&self, one: &MeshMember, other: &MeshMember) -> bool {
         if one == other {
             return false;
         }
 
         // An operator's signed decision beats an earlier one, and a record without any.
-        match (self.decided(one), self.decided(other)) {
+        match (self.last_decision_serial(one), self.last_decision_serial(other)) {
             (Some(first), Some(second)) if first != second => first > second,
             (Some(_), None) => true,
             (None, Some(_)) => false,
@@ -177,7 +179,7 @@ impl MemberCache {
     /// Whether a record from outside of the broker can be believed: an operator has signed it, or it has a
     /// valid proof of its name.
     pub(crate) fn is_proven(&self, member: &MeshMember, trust: &JoinTrust) -> bool {
-        if self.decided(member).is_some() {
+        if self.last_decision_serial(member).is_some() {
             return true;
         }
 
@@ -193,7 +195,6 @@ impl MemberCache {
             Some(known) if self.outranks(known, member) => return Some(known.clone()),
             _ => {
                 self.members.insert(member.node().to_owned(), member.clone());
-                // Decisions are synced to disk, because losing one could let old keys back in.
                 let is_decision = member.accepted.is_some() || member.removed.is_some();
                 self.append(&Line::Member(Box::new(member.clone())), is_decision);
             }
@@ -209,8 +210,8 @@ impl MemberCache {
         }
     }
 
-    /// Keeps a list of revoked keys if the controller has signed it, and no known one *covers* it: is at
-    /// least as new, and refuses everything that it does.
+    /// Keeps a list of revoked keys if the controller has signed it, and no known list
+    /// [covers](super::AccessList::covers) it.
     pub(crate) fn offer_access(&mut self, signed: &SignedText) {
         let Some(access) = Access::open(signed, &self.pins) else { return };
         let now = now().seconds();

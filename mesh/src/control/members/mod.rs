@@ -45,14 +45,13 @@ pub(crate) const DISPLACED: &str = "displaced";
 /// Whether a restore has left keys that are still to be revoked. The list of revoked keys is signed with the
 /// controller's key, which only operators have.
 pub(crate) async fn has_pending_revocations(state: &BrokerConnection) -> Result<bool, MeshError> {
-    // `UNMERGED` has older lists of revoked keys, with revocations that the current list lacks.
     let mut rows = read_entries(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
     rows.extend(read_entries(state, MEMBERS, &format!("{DISPLACED}.*")).await?);
     Ok(rows.iter().any(|row| row.value.is_some()))
 }
 
 /// Returns all members with the times at which they joined, which earlier releases didn't record.
-pub(crate) async fn dated_members(state: &BrokerConnection) -> Result<Vec<MeshMember>, MeshError> {
+pub(crate) async fn members_with_join_times(state: &BrokerConnection) -> Result<Vec<MeshMember>, MeshError> {
     let mut members = Vec::new();
     for row in read_entries(state, MEMBERS, "member.*").await? {
         let Some(value) = &row.value else { continue };
@@ -98,11 +97,11 @@ pub(crate) async fn mark_removed(
         put(state, MEMBERS, &removed_key(node), b"true".to_vec(), None, None).await?;
         return Ok(());
     }
-    erase(state, &removed_key(node)).await
+    purge_member_entry(state, &removed_key(node)).await
 }
 
 /// Deletes an entry without the marker that a bucket usually keeps for a deleted key.
-pub(crate) async fn erase(state: &BrokerConnection, key: &str) -> Result<(), MeshError> {
+pub(crate) async fn purge_member_entry(state: &BrokerConnection, key: &str) -> Result<(), MeshError> {
     Ok(purge(state, &kv_stream(MEMBERS), key::kv_subject(MEMBERS, key)).await?)
 }
 
@@ -124,5 +123,5 @@ pub(crate) async fn delete_records(
         purge(mesh, key::MACHINES, format!("{}.{token}.{source}.>", key::MACHINES)).await?;
     }
 
-    erase(state, &pending_key(node)).await
+    purge_member_entry(state, &pending_key(node)).await
 }

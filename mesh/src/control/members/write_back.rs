@@ -53,17 +53,17 @@ fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
         && !stored.is_ephemeral()
 }
 
-/// Stores the lists of revoked keys that the broker's list doesn't cover. `kept` is called with the broker's
-/// list, and returns all lists that are still needed, the newest first, each decoded and as it was signed.
+/// Stores the lists of revoked keys that the broker's list doesn't cover. `needed_lists` is called with the
+/// broker's list, and returns the newest first.
 pub(crate) async fn restore_access(
     state: &BrokerConnection,
-    kept: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
+    needed_lists: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
 ) -> Result<(), MeshError> {
     let (stored, revision) = get(state, MEMBERS, ACCESS).await?;
     let stored = stored.and_then(|stored| decode::<SignedText>(&stored).or_log("read the revoked keys"));
-    let mut kept = kept(stored.as_ref()).into_iter();
+    let mut needed_lists = needed_lists(stored.as_ref()).into_iter();
 
-    if let Some((_, newest)) = kept.next()
+    if let Some((_, newest)) = needed_lists.next()
         && stored.as_ref() != Some(&newest)
     {
         tracing::warn!(
@@ -73,8 +73,8 @@ pub(crate) async fn restore_access(
         save(state, MEMBERS, ACCESS, &newest, Some(revision)).await?;
     }
 
-    // The others have revocations that the newest lacks. Merging them needs the controller's key.
-    for (access, signed) in kept {
+    // The remaining lists have revocations that the newest lacks. Merging them needs the controller's key.
+    for (access, signed) in needed_lists {
         tracing::error!(
             component = "mesh",
             "some key revocations were lost when a backup was restored: run `quartermaster-mesh init` to \

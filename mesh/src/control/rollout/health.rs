@@ -56,7 +56,7 @@ fn is_failing(health: &ChangeHealth) -> bool {
 /// Watches a machine during its rollback. Times count from when it was given its old revision.
 #[derive(Default)]
 pub(super) struct RestoreObserver {
-    /// When it last said that it is working on it.
+    /// When the machine last said that it is still applying the rollback.
     last_pending: Option<Duration>,
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct HealthObserver {
     last_job: Duration,
     /// Since when the state of a unit can't be read.
     unreadable_since: Option<Duration>,
-    /// Since when the programs have had the change, and were left alone by the engine.
+    /// Since when the programs have had the change without being notified again by the engine.
     since: Option<Duration>,
     /// The units that were active, each with its first ID since the engine last notified a program.
     units: BTreeMap<String, Option<String>>,
@@ -189,7 +189,7 @@ impl HealthObserver {
             Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {}
         }
 
-        let since = self.watched_since(&verdict, actions, now);
+        let since = self.update_watch_start(&verdict, actions, now);
         if let Err(reason) = self.judge_units(before, units.unwrap_or_default()) {
             return failed(reason);
         }
@@ -210,10 +210,10 @@ impl HealthObserver {
 
     /// The watch begins again when the engine has notified a program for another module, or when something
     /// that was unchecked has begun to run.
-    fn watched_since(&mut self, verdict: &Verdict, actions: Option<u64>, now: Duration) -> Duration {
+    fn update_watch_start(&mut self, verdict: &Verdict, actions: Option<u64>, now: Duration) -> Duration {
         let was_notified = std::mem::replace(&mut self.actions, actions) != actions;
         if was_notified {
-            self.forget_ids();
+            self.forget_unit_ids();
         }
 
         let is_unchecked = matches!(verdict, Verdict::Unchecked(_));
@@ -232,7 +232,7 @@ impl HealthObserver {
         *self.since.get_or_insert(now)
     }
 
-    fn forget_ids(&mut self) {
+    fn forget_unit_ids(&mut self) {
         self.units.values_mut().for_each(|id| *id = None);
     }
 

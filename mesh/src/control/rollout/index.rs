@@ -15,8 +15,7 @@ pub(super) struct Stage {
     pub carried: Option<Carried>,
     /// It is getting its old revision back.
     pub is_restoring: bool,
-    /// A rollback has something to do for it.
-    pub is_changed: bool,
+    pub needs_rollback: bool,
 }
 
 impl Stage {
@@ -25,7 +24,7 @@ impl Stage {
             state: machine.state,
             carried: machine.carried,
             is_restoring: machine.is_restoring,
-            is_changed: machine.is_changed(),
+            needs_rollback: machine.needs_rollback(),
         }
     }
 }
@@ -53,8 +52,8 @@ impl StageIndex {
         self.0.iter().map(|(stage, nodes)| (*stage, nodes))
     }
 
-    pub(super) fn count(&self, is_counted: impl Fn(Stage) -> bool) -> usize {
-        self.stages().filter(|(stage, _)| is_counted(*stage)).map(|(_, nodes)| nodes.len()).sum()
+    pub(super) fn count(&self, is_selected: impl Fn(Stage) -> bool) -> usize {
+        self.stages().filter(|(stage, _)| is_selected(*stage)).map(|(_, nodes)| nodes.len()).sum()
     }
 
     pub(crate) fn in_state(&self, state: MachineState) -> impl Iterator<Item = &String> {

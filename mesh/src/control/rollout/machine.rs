@@ -24,7 +24,7 @@ use super::phase::RolloutPhase;
 use crate::broker::BrokerConnection;
 use crate::broker::entries::get;
 use crate::control::state::{
-    MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
+    EntryScope, MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Side, activate_batches,
     read_module, read_plan, removed_key, write_differences,
 };
 use crate::error::MeshError;
@@ -32,15 +32,17 @@ use crate::logged::OrLog as _;
 
 /// Timeout for a client's reply, which includes the check command.
 const REPLY_LIMIT: Duration = Duration::from_secs(15);
-/// Largest reply of a client, in bytes.
-const MAX_REPLY: usize = 16 * 1024;
-/// The same for a reply that lists all its modules.
-const MAX_STATUS_POLL_REPLY: usize = 1024 * 1024;
+const MAX_HEALTH_REPLY_BYTES: usize = 16 * 1024;
+const MAX_STATUS_POLL_REPLY_BYTES: usize = 1024 * 1024;
 
 impl RolloutPhase {
     /// Gives a machine the plan, the values and the secrets of a revision. Its client uses them together once
     /// it has all. Returns their digests and versions, for the next `ask`.
-    pub(super) async fn switch(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
+    pub(super) async fn switch_revision(
+        &self,
+        node: &str,
+        side: Side,
+    ) -> Result<Vec<ExpectedInput>, MeshError> {
         let mesh = &self.connections.mesh;
         let node = node.to_owned();
 
@@ -48,12 +50,13 @@ impl RolloutPhase {
         self.ask(&node, &[], true).await?;
 
         let revisions = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
-        let scope = Scope::machines(&revisions, [&node]);
+        let scope = EntryScope::machines(&revisions, [&node]);
         let found = read_module(mesh, &self.module, &scope).await?;
 
         // The state is read after the entries, so that a suspended worker can't overwrite a rollback: an
         // earlier one shows in the state, and a later one changes the entries, so that the write conflicts.
-        let snapshot = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
+        let snapshot =
+            self.load_if_current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
 
         // The worker only learns of a removal with its next check of the online machines, which then ends
         // this step.
@@ -71,7 +74,7 @@ impl RolloutPhase {
 
         // The machine must learn from its manifest that this is a rollback before it uses the old secrets.
         // The manifest is read back, because its list of changes depends on when it was written.
-        if side == Side::Undo && snapshot.rollouts(&self.module).undoes_secrets() {
+        if side == Side::Rollback && snapshot.rollouts(&self.module).rolls_back_secrets() {
             let stored = read_module(mesh, &self.module, &scope).await?;
             let row = stored.get(&(node.clone(), MANIFEST.to_owned()));
             let manifest = row.and_then(|row| row.value.as_deref());
@@ -109,7 +112,7 @@ impl RolloutPhase {
                 ServiceReply::Version(version) => {
                     expected.push(ExpectedInput::Secret { name: secret.shared_name().to_owned(), version });
                 }
-                // It was replaced in the vault, and this rollout is about to be.
+                // The secret was replaced in the vault, so this rollout is about to be replaced too.
                 _ if is_given => return Err(MeshError::Changed(secret.name.clone())),
                 _ => {}
             }
@@ -119,7 +122,7 @@ impl RolloutPhase {
 
     /// Machines that get the target without waiting for a turn, because their plan has no policy, need its
     /// secrets too.
-    pub(super) async fn give_secrets_to_others(
+    pub(super) async fn give_secrets_to_unstaged_machines(
         &self,
         revisions: &ModuleRevisions,
         progress: &Progress,
@@ -130,21 +133,21 @@ impl RolloutPhase {
 
         let plans = revisions.plans();
         let before = revisions.revision(Side::Before);
-        // A batch is a set of secrets that were set together with a revision. Every machine waits for those
-        // of its revision, and the vault only stages them when the batch is activated.
+        // Every machine waits for the secrets of its revision's batch, and the vault only stages them when
+        // the batch is activated.
         let has_new_batch = before.batch != revisions.target.batch;
         let changed = revisions
             .target
             .machines
             .iter()
             .filter(|(node, inputs)| has_new_batch || before.machines.get(*node) != Some(inputs));
-        let others: Vec<_> = changed.filter(|(node, _)| !progress.machines.contains_key(*node)).collect();
+        let unstaged: Vec<_> = changed.filter(|(node, _)| !progress.machines.contains_key(*node)).collect();
 
-        if has_new_batch && !others.is_empty() {
+        if has_new_batch && !unstaged.is_empty() {
             activate_batches(&self.connections, &self.store).await?;
         }
 
-        for (node, inputs) in others {
+        for (node, inputs) in unstaged {
             let plan = inputs.get(PLAN).and_then(|id| plans.get(id));
             for secret in self.rollout.secrets.iter().filter(|secret| may_get(node, plan, secret)) {
                 let request = ServiceRequest::Staged(secret.clone(), StagingAction::Apply(node.clone()));
@@ -184,7 +187,7 @@ impl RolloutPhase {
     /// Asks a machine for its modules, and judges the removal of this one.
     pub(super) async fn ask_removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
         let asked = HealthRequest { status_poll: true, ..HealthRequest::default() };
-        let body = send_request(&self.connections.mesh, node, &asked, MAX_STATUS_POLL_REPLY).await?;
+        let body = send_request(&self.connections.mesh, node, &asked, MAX_STATUS_POLL_REPLY_BYTES).await?;
         let reply =
             body.and_then(|body| decode::<StatusPollReply>(&body).or_log("read the reply of a machine"));
 
@@ -211,7 +214,7 @@ pub(crate) async fn ask_health(
     asked: &HealthRequest,
 ) -> Result<Option<ChangeHealth>, MeshError> {
     let asked = HealthRequest { wants_verdict: true, ..asked.clone() };
-    let body = send_request(connection, node, &asked, MAX_REPLY).await?;
+    let body = send_request(connection, node, &asked, MAX_HEALTH_REPLY_BYTES).await?;
     Ok(body.and_then(|body| ChangeHealth::read(&body).or_log("read the reply of a machine")))
 }
 
@@ -239,14 +242,14 @@ async fn send_request(
     // Silence only says something about the machine while our own connection holds.
     let mut connects = connection.connects();
     connects.mark_unchanged();
-    let lost = || Err(MeshError::NoAnswer(key::HEALTH.to_owned()));
+    let no_answer = || Err(MeshError::NoAnswer(key::HEALTH.to_owned()));
     let reply = tokio::select! {
         reply = connection.client().send_request(format!("{}.{node}", key::HEALTH), request) => reply,
-        _ = connects.changed() => return lost(),
+        _ = connects.changed() => return no_answer(),
     };
 
     match reply.or_log("check the health of a machine") {
-        None if !connection.is_connected() => lost(),
+        None if !connection.is_connected() => no_answer(),
         Some(reply) if reply.payload.len() <= max_reply => Ok(Some(reply.payload)),
         _ => Ok(None),
     }

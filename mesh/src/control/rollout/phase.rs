@@ -23,19 +23,18 @@ use super::schedule::{Ending, OnlineMachines};
 use super::worker::run_phase;
 use super::{POLL, start_staged_secrets};
 use crate::broker::auth::Connections;
-use crate::broker::entries::{read_entries, serial_after};
+use crate::broker::entries::read_entries;
 use crate::control::members::MemberCache;
 use crate::control::state::ModuleRolloutState::{Done, Finishing, RolledBack};
 use crate::control::state::{
-    ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, Progress, ProgressUpdate, Scope, Side,
-    Snapshot, StateStore, StoredProgress, activate_batches, deliver, removed_machines,
+    EntryScope, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, Progress, ProgressUpdate,
+    Side, Snapshot, StateStore, StoredProgress, activate_batches, deliver, now_ms, removed_machines,
 };
 use crate::control::status_poll::online;
 use crate::error::MeshError;
 
-/// How long rollouts wait after the state was written back into a broker that had lost it, in milliseconds.
-/// Another `serve` (the mesh's central service) may still have to write back their progress.
-const AFTER_RESTORE: u64 = 4_000;
+/// Another `serve` may still have to write back the progress of rollouts.
+const WAIT_AFTER_WRITE_BACK_MS: u64 = 4_000;
 
 /// Runs all rollouts until it is dropped.
 pub(crate) async fn run_rollouts(
@@ -123,7 +122,7 @@ impl RolloutPhase {
     }
 
     /// Reads the state. Returns `None` if this phase is over.
-    pub(super) async fn current(&self) -> Result<Option<Arc<Snapshot>>, MeshError> {
+    pub(super) async fn load_if_current(&self) -> Result<Option<Arc<Snapshot>>, MeshError> {
         let snapshot = self.store.load().await?;
         if !self.is_current(&snapshot.rollouts(&self.module)) {
             return Ok(None);
@@ -147,7 +146,7 @@ impl RolloutPhase {
         // These are left from a rollback that this rollout has cut short.
         self.tell_vault(&self.rollout.discarded, StagingAction::Discard).await?;
 
-        deliver(&self.connections, &self.store, &self.module, &Scope::default()).await?;
+        deliver(&self.connections, &self.store, &self.module, &EntryScope::default()).await?;
         Ok(())
     }
 
@@ -158,8 +157,7 @@ impl RolloutPhase {
         Ok(())
     }
 
-    /// The machines that have a stored report of the module.
-    async fn reporters(&self) -> Result<BTreeSet<String>, MeshError> {
+    async fn machines_with_report(&self) -> Result<BTreeSet<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, APPLIED, &format!("*.{}", esc(&self.module))).await?;
         Ok(rows.iter().filter_map(|row| key::parts(&row.key).map(|[node, _]| node)).collect())
     }
@@ -173,11 +171,10 @@ impl PhasePort for RolloutPhase {
     }
 
     async fn load_progress(&self) -> Result<Option<(Progress, StoredProgress)>, MeshError> {
-        let Some(snapshot) = self.current().await? else { return Ok(None) };
+        let Some(snapshot) = self.load_if_current().await? else { return Ok(None) };
 
-        // Serial numbers are times in milliseconds, so the first one after 0 is the present time.
-        let since_restore = serial_after(0).abs_diff(snapshot.restored());
-        if since_restore < AFTER_RESTORE {
+        let since_write_back_ms = now_ms().abs_diff(snapshot.written_back_at_ms());
+        if since_write_back_ms < WAIT_AFTER_WRITE_BACK_MS {
             return Err(MeshError::Changed("the state".to_owned()));
         }
 
@@ -192,28 +189,26 @@ impl PhasePort for RolloutPhase {
         self.store.save_progress(&self.module, stored, update).await
     }
 
-    /// Reads the rollout. If the module has changed since the `known` version, updates which machines need a
-    /// turn. The others get the target at once, and so need its staged secrets now.
+    /// Machines that need no turn get the target at once, and so need its staged secrets now.
     async fn refresh(
         &self,
         progress: &mut Progress,
         known: &mut Option<ModuleVersion>,
     ) -> Result<Option<ModuleRollout>, MeshError> {
-        let Some(snapshot) = self.current().await? else { return Ok(None) };
+        let Some(snapshot) = self.load_if_current().await? else { return Ok(None) };
         let Some(rollout) = snapshot.rollouts(&self.module).last else { return Ok(None) };
         let Some(revisions) = snapshot.modules.get(&self.module) else { return Ok(None) };
 
         let version = Some(snapshot.version_of(&self.module));
         if *known != version {
             progress.follow(&rollout, revisions);
-            self.give_secrets_to_others(revisions, progress).await?;
+            self.give_secrets_to_unstaged_machines(revisions, progress).await?;
             *known = version;
         }
         Ok(Some(rollout))
     }
 
-    /// Finds out which of the module's machines are online. `known` comes from the previous call, so that the
-    /// stored reports are read only once.
+    /// `known` comes from the previous call, so that the stored reports are read only once.
     async fn find_online(&self, known: Option<BTreeSet<String>>) -> Result<OnlineMachines, MeshError> {
         let module = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
         let assigned = module.target.machines.keys().filter(|node| module.target.plan_of(node).is_some());
@@ -223,7 +218,7 @@ impl PhasePort for RolloutPhase {
         // not for ephemeral ones, which come and go.
         let mut known = match known {
             Some(known) => known,
-            None => self.reporters().await?,
+            None => self.machines_with_report().await?,
         };
         let online = online(&self.connections.mesh, &asked).await?;
         let removed = removed_machines(&self.connections.state).await?;
@@ -242,12 +237,10 @@ impl PhasePort for RolloutPhase {
         Ok(OnlineMachines { asked, online, removed, ephemeral, known })
     }
 
-    /// Gives a machine the old or the new revision, and returns the inputs that it should then have.
     async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
-        self.switch(node, side).await
+        self.switch_revision(node, side).await
     }
 
-    /// Whether these are still the machine's inputs of the target. A change with `--now` replaces them.
     fn is_target(&self, node: &str, expected: &[ExpectedInput]) -> bool {
         // The secrets follow the entries in `expected`, and are not compared.
         expected.starts_with(&self.expected_entries(node, Side::Target))
@@ -258,7 +251,6 @@ impl PhasePort for RolloutPhase {
         node: &str,
         expected: &[ExpectedInput],
     ) -> Result<Option<ChangeHealth>, MeshError> {
-        // `false`: the machine is only asked, and not told to hold its module back for further inputs.
         self.ask(node, expected, false).await
     }
 
@@ -281,9 +273,6 @@ impl PhasePort for RolloutPhase {
         self.connections.mesh.connection_number()
     }
 
-    /// Moves the rollout to its next phase, unless somebody else has. `Complete` ends finishing or rolling
-    /// back. The others end the running phase: the machines have passed, too many have failed, none is
-    /// healthy, or those that had to go first stayed offline (`Untried`).
     async fn end(&self, ending: &Ending) -> Result<(), MeshError> {
         match ending {
             Ending::Complete => self.complete().await?,

@@ -28,8 +28,8 @@ pub(super) trait PhasePort: 'static {
         update: &ProgressUpdate,
     ) -> Result<Self::Stored, MeshError>;
 
-    /// Reads the rollout, and gives the progress its machines unless the module still has the `known`
-    /// version. Returns `None` if the phase is over.
+    /// Reads the rollout, and updates which machines are in the progress unless the module still has the
+    /// `known` version. Returns `None` if the phase is over.
     async fn refresh(
         &self,
         progress: &mut Progress,
@@ -53,7 +53,7 @@ pub(super) trait PhasePort: 'static {
     /// Asks a machine whether the module is gone, which is then healthy. Returns `None` if it doesn't answer.
     async fn removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError>;
 
-    /// Whether a machine had a module before its rollout that is linked to this one.
+    /// Whether a machine had one of the linked modules before their rollouts.
     fn had_linked_module(&self, node: &str) -> bool;
 
     /// In seconds.

@@ -4,9 +4,9 @@
 //! A machine is carried if it still has the target of a rollout that this one has replaced, and *unsettled*
 //! if it never was healthy with that target.
 //!
-//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how it is
-//! doing, and makes it `Changing`. The second gives it the target and watches its health. In a rollback, a step
-//! restores each machine that `is_changed`.
+//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how
+//! it is doing, and makes it `Changing`. The second gives it the target and watches its health. In a
+//! rollback, a step restores each machine that was changed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,8 +53,8 @@ pub(super) enum Ending {
 impl Ending {
     /// Moves the last rollout to its next phase.
     ///
-    /// If machines have failed, `roll_back` gets the module and lists its target as `rejected`, so that the
-    /// command `apply` refuses it. An untried target is not to blame, and one that succeeds is cleared.
+    /// A target with which machines have failed is rejected, so that the command `apply` refuses it. An
+    /// untried target is not to blame, and one that succeeds is no longer rejected.
     pub(super) fn apply(&self, rollouts: &mut ModuleRollouts, module: &ModuleRevisions) {
         let Some(last) = &mut rollouts.last else { return };
         match self {
@@ -86,37 +86,37 @@ pub(super) enum Decision {
 }
 
 pub(super) struct Schedule {
-    /// After a change of this or of `call`, use [`Self::touch_all`].
+    /// After a change of this or of `presence`, use [`Self::mark_all_dirty`].
     pub progress: Progress,
-    pub call: OnlineMachines,
+    pub presence: OnlineMachines,
     /// The machines that may have changed since the progress was stored. A decision looks only at these.
-    pub touched: BTreeSet<String>,
+    pub dirty: BTreeSet<String>,
     index: StageIndex,
     /// The machines with a step under way.
     busy: BTreeSet<String>,
     /// Since when only machines that are offline are left.
     stalled_since: Option<Duration>,
     /// Unsettled machines have stayed offline for too long to keep their places.
-    has_freed_places: bool,
+    has_freed_offline_places: bool,
 }
 
 impl Schedule {
-    pub(super) fn new(progress: Progress, call: OnlineMachines) -> Self {
-        let touched = progress.machines.keys().cloned().collect();
+    pub(super) fn new(progress: Progress, presence: OnlineMachines) -> Self {
+        let dirty = progress.machines.keys().cloned().collect();
         Self {
             progress,
-            call,
-            touched,
+            presence,
+            dirty,
             index: StageIndex::default(),
             busy: BTreeSet::new(),
             stalled_since: None,
-            has_freed_places: false,
+            has_freed_offline_places: false,
         }
     }
 
-    pub(crate) fn touch_all(&mut self) {
+    pub(crate) fn mark_all_dirty(&mut self) {
         let known = self.index.stages().flat_map(|(_, nodes)| nodes);
-        self.touched.extend(known.chain(self.progress.machines.keys()).cloned());
+        self.dirty.extend(known.chain(self.progress.machines.keys()).cloned());
     }
 
     pub(super) fn has_healthy_machine(&self) -> bool {
@@ -136,7 +136,7 @@ impl Schedule {
         result: Option<MachineProgress>,
     ) {
         self.busy.remove(node);
-        self.touched.insert(node.to_owned());
+        self.dirty.insert(node.to_owned());
 
         let Some(next) = result else { return };
         // A machine that was only being prepared when the rollout was paused must not be changed.
@@ -146,7 +146,7 @@ impl Schedule {
         }
 
         if next.state == Offline {
-            self.call.online.remove(node);
+            self.presence.online.remove(node);
         }
         if let Some(machine) = self.progress.machines.get_mut(node) {
             *machine = next;
@@ -157,7 +157,7 @@ impl Schedule {
         self.mark_presence(rollout);
 
         let ending = match rollout.state {
-            RollingBack if self.index.count(|stage| stage.is_changed) > 0 => None,
+            RollingBack if self.index.count(|stage| stage.needs_rollback) > 0 => None,
             RollingBack => Some(Ending::Complete),
             Finishing => {
                 self.mark_unchecked();
@@ -176,11 +176,11 @@ impl Schedule {
     /// Updates the states of the machines that haven't had their turn, and forgets the steps of those that
     /// left.
     fn mark_presence(&mut self, rollout: &ModuleRollout) {
-        let Self { progress, call, busy, touched, index, .. } = self;
-        progress.online = call.online.len();
-        busy.retain(|node| progress.machines.contains_key(node) && !call.removed.contains(node));
+        let Self { progress, presence, busy, dirty, index, .. } = self;
+        progress.online = presence.online.len();
+        busy.retain(|node| progress.machines.contains_key(node) && !presence.removed.contains(node));
 
-        for node in &*touched {
+        for node in &*dirty {
             let Some(machine) = progress.machines.get_mut(node) else {
                 index.set(node, None);
                 continue;
@@ -191,12 +191,12 @@ impl Schedule {
             // A machine that is being prepared stays `Waiting`; its step finds out whether it is offline.
             let keeps_place = machine.state == Waiting && busy.contains(node);
 
-            if call.removed.contains(node) {
+            if presence.removed.contains(node) {
                 *machine = MachineProgress { state: NeverSeen, ..MachineProgress::default() };
-            } else if awaits_turn && call.asked.contains(node) {
-                machine.state = if keeps_place || call.online.contains(node) {
+            } else if awaits_turn && presence.asked.contains(node) {
+                machine.state = if keeps_place || presence.online.contains(node) {
                     Waiting
-                } else if call.known.contains(node) || machine.carried.is_some() {
+                } else if presence.known.contains(node) || machine.carried.is_some() {
                     // A rollout waits for an `Offline` machine, but not for one that was never seen.
                     Offline
                 } else {
@@ -209,7 +209,7 @@ impl Schedule {
 
     /// When a rollout finishes, the remaining machines get the target without being watched.
     fn mark_unchecked(&mut self) {
-        self.touch_all();
+        self.mark_all_dirty();
         for machine in self.progress.machines.values_mut() {
             let was_watched = matches!(machine.state, Healthy | Failed) || machine.unchecked.is_some();
             if !was_watched {
@@ -232,8 +232,8 @@ impl Schedule {
             });
         }
 
-        let has = |state| index.in_state(state).next().is_some();
-        let can_advance = has(Changing) || (has(Waiting) && self.places(rollout) > 0);
+        let has_machine_in = |state| index.in_state(state).next().is_some();
+        let can_advance = has_machine_in(Changing) || (has_machine_in(Waiting) && self.places(rollout) > 0);
         if can_advance || rollout.state == Paused {
             self.stalled_since = None;
             return None;
@@ -241,20 +241,20 @@ impl Schedule {
 
         let stalled_since = *self.stalled_since.get_or_insert(now);
         let is_late = now >= stalled_since + rollout.policy.offline_timeout.0;
-        let only_ephemeral = index.in_state(Offline).all(|node| self.call.ephemeral.contains(node));
+        let only_ephemeral = index.in_state(Offline).all(|node| self.presence.ephemeral.contains(node));
         // Offline machines would get the change unwatched, so another one must have proved it first, unless
         // an operator has decided otherwise. The default policy never rolls a change back for lack of a proof.
         let skips_offline = rollout.skips_offline
-            || (has(Healthy) && (is_late || only_ephemeral))
+            || (has_machine_in(Healthy) && (is_late || only_ephemeral))
             || (rollout.policy.is_default && is_late);
 
-        if has(Waiting) {
+        if has_machine_in(Waiting) {
             // All places are held by machines that are offline.
-            self.has_freed_places = is_late && rollout.policy.is_default;
-            (is_late && !self.has_freed_places).then_some(Ending::Untried)
-        } else if has(Failed) && !has(Healthy) {
+            self.has_freed_offline_places = is_late && rollout.policy.is_default;
+            (is_late && !self.has_freed_offline_places).then_some(Ending::Untried)
+        } else if has_machine_in(Failed) && !has_machine_in(Healthy) {
             Some(Ending::NoneHealthy)
-        } else if !has(Offline) || skips_offline {
+        } else if !has_machine_in(Offline) || skips_offline {
             Some(Ending::Passed)
         } else {
             is_late.then_some(Ending::Untried)
@@ -269,13 +269,13 @@ impl Schedule {
         } else {
             rollout.limit(self.progress.machines.len(), self.progress.online)
         };
-        if rollout.skips_offline || self.has_freed_places || rollout.state == RollingBack {
+        if rollout.skips_offline || self.has_freed_offline_places || rollout.state == RollingBack {
             return limit;
         }
 
-        let held =
+        let held_by_offline =
             self.index.count(|stage| stage.state == Offline && stage.carried == Some(Carried::Unsettled));
-        limit.saturating_sub(held)
+        limit.saturating_sub(held_by_offline)
     }
 
     /// The machines whose next step can begin: those that have a place, and as many others as places are
@@ -285,13 +285,13 @@ impl Schedule {
         let is_rollback = rollout.state == RollingBack;
         let has_place = |stage: Stage| if is_rollback { stage.is_restoring } else { stage.state == Changing };
         let needs_place = |stage: Stage| match rollout.state {
-            RollingBack => stage.is_changed,
+            RollingBack => stage.needs_rollback,
             Paused => false,
             _ => stage.state == Waiting,
         };
 
-        // Those on a replaced target go first, and in a rollback those that are not healthy. The lowest rank
-        // is next, and `Failed` is the lowest state.
+        // Machines on a replaced target go first, and in a rollback those that are not healthy. The lowest
+        // rank is next, and `Failed` is the lowest state.
         let rank = |stage: Stage| {
             let can_wait = stage.carried.is_none() && !is_rollback;
             let is_unsettled = stage.carried == Some(Carried::Unsettled);
@@ -324,7 +324,7 @@ impl Schedule {
             machine.is_restoring = rollout.state == RollingBack;
 
             self.index.set(&node, Some(machine));
-            self.touched.insert(node.clone());
+            self.dirty.insert(node.clone());
             self.busy.insert(node.clone());
             turns.push((node, machine.clone()));
         }

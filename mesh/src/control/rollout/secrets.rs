@@ -26,27 +26,28 @@ pub(crate) async fn start_staged_secrets(
     connections: &Connections,
     store: &StateStore,
 ) -> Result<(), MeshError> {
-    // The state is read first, so that a secret that was staged for a later state doesn't look deleted.
     let snapshot = store.load().await?;
-    // A batch has the secrets that were set together with a revision. Until it is activated, the vault
-    // doesn't list them as staged, and they would look deleted.
+    // Until a batch is activated, the vault doesn't list its secrets as staged, and they would look deleted.
     if snapshot.modules.keys().any(|module| snapshot.rolls_out_batch(module)) {
         activate_batches(connections, store).await?;
     }
 
-    let ServiceReply::Staged(staged, held) = connections.ask_vault(ServiceRequest::ListStaged).await? else {
+    let ServiceReply::Staged(staged, held_for_command) =
+        connections.ask_vault(ServiceRequest::ListStaged).await?
+    else {
         return Ok(());
     };
 
     for (name, module) in &snapshot.modules {
         let before = snapshot.rollouts(name);
-        let own: Vec<_> = staged.iter().filter(|secret| secret.parts().0 == name).collect();
-        // An operator's command is about to start the rollout of the `held` ones itself.
-        let released = own.iter().copied().filter(|secret| !held.contains(&secret.name));
+        let module_secrets: Vec<_> = staged.iter().filter(|secret| secret.parts().0 == name).collect();
+        // An operator's command is about to start the rollout of the held secrets itself.
+        let released =
+            module_secrets.iter().copied().filter(|secret| !held_for_command.contains(&secret.name));
         let SortedSecrets { new, mut actions } = sort_staged(&before, released);
 
         // A running rollout is also replaced if one of its values is no longer staged in the vault.
-        let is_staged = |secret: &StagedSecret| own.iter().any(|other| other.name == secret.name);
+        let is_staged = |secret: &StagedSecret| module_secrets.iter().any(|other| other.name == secret.name);
         let has_lost_secret = before
             .active()
             .is_some_and(|active| active.state.phase() == Running && !active.secrets.iter().all(is_staged));
@@ -56,8 +57,8 @@ pub(crate) async fn start_staged_secrets(
             if let Some(after) = with_secrets(&before, module, &new, is_staged) {
                 replace_if_unchanged(store, &snapshot, name, &after).await?;
             } else if store.load().await?.version_of(name) == snapshot.version_of(name) {
-                // They need no rollout. Had the module changed, they might be for a revision that has a
-                // policy.
+                // They need no rollout. If the module had changed meanwhile, they might belong to a revision
+                // that has a policy.
                 actions.extend(new.iter().map(|secret| (secret, StagingAction::Commit)));
             }
         }
@@ -91,7 +92,7 @@ async fn replace_if_unchanged(
 struct SortedSecrets<'a> {
     /// The staged secrets that the last rollout doesn't know.
     new: Vec<StagedSecret>,
-    /// What the vault must do with those that it has left behind.
+    /// What the vault must do with the secrets that the last rollout has left behind.
     actions: Vec<(&'a StagedSecret, StagingAction)>,
 }
 
@@ -108,7 +109,7 @@ fn sort_staged<'a>(
     for secret in staged {
         let is_known = last.secrets.contains(secret);
         // Both are values that were rolled back: `discarded` has those of a rollback that `last` replaced.
-        if last.discarded.contains(secret) || (is_known && last.state.is_undone()) {
+        if last.discarded.contains(secret) || (is_known && last.state.is_rollback()) {
             // During a rollback, machines still have the value. `Abandon` keeps it, but makes the vault treat
             // it as a new change if it is set again.
             let action = if last.state.is_active() { StagingAction::Abandon } else { StagingAction::Discard };
@@ -133,33 +134,33 @@ fn with_secrets(
 ) -> Option<ModuleRollouts> {
     let mut after = before.clone();
     let mut module = module.clone();
-    let ongoing = before.active().filter(|active| !active.state.is_undone());
+    let ongoing = before.active().filter(|active| !active.state.is_rollback());
 
-    // A rollout of secrets alone starts from the revision that the last one has ended with. `settle` drops
-    // the other revision, and `settled` tells all readers of the state to do the same.
+    // A rollout of secrets alone starts from the revision that the last rollout has ended with. All readers
+    // of the state must drop the other revision too.
     if ongoing.is_none() && module.base.is_some() {
-        let is_rolled_back = before.side() == Side::Undo;
+        let is_rolled_back = before.declared_side() == Side::Rollback;
         module.settle(is_rolled_back);
         after.settled = Some(is_rolled_back);
     }
 
-    let kept = ongoing.into_iter().flat_map(|ongoing| &ongoing.secrets);
-    let kept = kept.filter(|secret| is_staged(secret) && !new.iter().any(|other| other.name == secret.name));
-    let secrets: Vec<_> = kept.chain(new).cloned().collect();
+    let still_staged = ongoing.into_iter().flat_map(|ongoing| &ongoing.secrets);
+    let still_staged =
+        still_staged.filter(|secret| is_staged(secret) && !new.iter().any(|other| other.name == secret.name));
+    let secrets: Vec<_> = still_staged.chain(new).cloned().collect();
 
-    // `staged` returns the machines that need a turn: here, even without any secret.
-    let has_revision = !module.staged(&[]).is_empty();
-    if secrets.is_empty() && !has_revision {
+    let has_revision_to_roll_out = !module.machines_needing_turn(&[]).is_empty();
+    if secrets.is_empty() && !has_revision_to_roll_out {
         after.roll_back("the secret's new value was replaced or deleted in the vault".to_owned(), None);
         return Some(after);
     }
 
-    let machines = module.staged(&secrets);
+    let machines = module.machines_needing_turn(&secrets);
     let policy = module.policy_for(&machines).or_else(|| ongoing.map(|ongoing| ongoing.policy.clone()))?;
 
     // The description names the revision, and then the present secrets instead of the earlier ones.
     let mut parts = Vec::new();
-    if has_revision && let Some(ongoing) = ongoing {
+    if has_revision_to_roll_out && let Some(ongoing) = ongoing {
         let earlier = format!(", {}", labels(&ongoing.secrets).join(", "));
         parts.push(ongoing.what.strip_suffix(&earlier).unwrap_or(&ongoing.what).to_owned());
     }

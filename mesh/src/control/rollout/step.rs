@@ -90,7 +90,7 @@ async fn change(
             return Err(MeshError::Changed(format!("the rollout on {node}")));
         }
 
-        if let Some(next) = with_other_job(&machine, health.as_ref()) {
+        if let Some(next) = progress_if_job_changed(&machine, health.as_ref()) {
             return Ok(next);
         }
         match observer.update(&machine, health, began.elapsed(), times) {
@@ -109,18 +109,18 @@ async fn change(
 
     let is_skipped = matches!(result, WatchResult::Skipped(_));
     let machine = MachineProgress { job: None, ..machine };
-    let stored = |reason: &str| Some(escape_bounded(reason, MAX_REASON));
+    let bounded = |reason: &str| Some(escape_bounded(reason, MAX_REASON));
     Ok(match result {
         WatchResult::Healthy => MachineProgress { state: MachineState::Healthy, ..machine },
         WatchResult::Incomplete => MachineProgress { state: MachineState::Unchecked, ..machine },
         WatchResult::Failed(reason) => {
-            MachineProgress { state: MachineState::Failed, reason: stored(&reason), ..machine }
+            MachineProgress { state: MachineState::Failed, reason: bounded(&reason), ..machine }
         }
         WatchResult::Silent => {
-            MachineProgress { state: MachineState::Failed, reason: stored(SILENT), ..machine }
+            MachineProgress { state: MachineState::Failed, reason: bounded(SILENT), ..machine }
         }
         WatchResult::Unchecked(reason) | WatchResult::Skipped(reason) => {
-            let unchecked = stored(&reason);
+            let unchecked = bounded(&reason);
             tracing::warn!(
                 module = port.module(),
                 machine = node,
@@ -135,7 +135,7 @@ async fn change(
 /// Gives a machine its old revision, and waits until it is seen to have it. If the observer gives up, the
 /// machine still counts as restored, and `unconfirmed` says why that is in doubt.
 async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) -> StepResult {
-    let expected = port.give(node, Side::Undo).await?;
+    let expected = port.give(node, Side::Rollback).await?;
 
     let began = Instant::now();
     let mut observer = RestoreObserver::default();
@@ -145,7 +145,7 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
         } else {
             port.health(node, &expected).await?
         };
-        if let Some(next) = with_other_job(&machine, health.as_ref()) {
+        if let Some(next) = progress_if_job_changed(&machine, health.as_ref()) {
             return Ok(next);
         }
         match observer.update(&machine, health, began.elapsed()) {
@@ -174,7 +174,10 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
 
 /// The machine's progress, if it has begun or ceased to wait for a slow job of systemd. The step then ends and
 /// starts again, so that operators see the job, and the time limits only count from its end.
-fn with_other_job(machine: &MachineProgress, health: Option<&ChangeHealth>) -> Option<MachineProgress> {
+fn progress_if_job_changed(
+    machine: &MachineProgress,
+    health: Option<&ChangeHealth>,
+) -> Option<MachineProgress> {
     let job = match health? {
         ChangeHealth { verdict: Verdict::Pending(reason), cause: HealthCause::Job, .. } => {
             Some(escape_bounded(reason, MAX_REASON))

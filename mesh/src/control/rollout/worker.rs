@@ -26,7 +26,7 @@ use crate::error::MeshError;
 const ONLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A step that lasts this long is watching whether its machine stays healthy, and so isn't stuck. One that
 /// can't reach broker or vault ends sooner.
-const WATCHING: Duration = Duration::from_secs(25);
+const MIN_WATCHING_TIME: Duration = Duration::from_secs(25);
 /// How often the progress records that such a step is under way, so that the rollout doesn't look stalled.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 /// How long further results are collected after the first, for each machine of the rollout.
@@ -49,24 +49,21 @@ pub(super) async fn run_phase(port: &Rc<impl PhasePort>) {
 }
 
 async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
-    // `saved` is the progress as it was last written, and `stored` its version for the compare-and-swap.
-    let Some((mut saved, mut stored)) = port.load_progress().await? else { return Ok(()) };
-    let mut schedule = Schedule::new(saved.clone(), port.find_online(None).await?);
+    let Some((mut saved_progress, mut stored_version)) = port.load_progress().await? else { return Ok(()) };
+    let mut schedule = Schedule::new(saved_progress.clone(), port.find_online(None).await?);
 
     let began = Instant::now();
     let mut moved_at = began;
-    // The module's version as `refresh` has last read it, and the one that the schedule has seen.
-    let mut version = None;
-    let mut followed = None;
+    let mut module_version = None;
+    let mut scheduled_version = None;
     let mut steps = Steps::default();
     let mut find_online = std::pin::pin!(Fuse::terminated());
 
-    while let Some(rollout) = port.refresh(&mut schedule.progress, &mut version).await? {
-        // A new version of the module may have added or removed any machine. The schedule only looks again at
-        // machines that are *touched*, and only those are stored.
-        if followed != version {
-            followed.clone_from(&version);
-            schedule.touch_all();
+    while let Some(rollout) = port.refresh(&mut schedule.progress, &mut module_version).await? {
+        // A new version of the module may have added or removed any machine.
+        if scheduled_version != module_version {
+            scheduled_version.clone_from(&module_version);
+            schedule.mark_all_dirty();
         }
 
         // Operators see a rollout as stalled when `moved` gets old.
@@ -83,10 +80,10 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
         let decision = schedule.decide(&rollout, began.elapsed());
         steps.cancel_unwanted(&schedule);
 
-        let touched = std::mem::take(&mut schedule.touched);
-        if let Some(update) = schedule.progress.since(&saved, &touched) {
-            stored = port.save_progress(&stored, &update).await?;
-            saved.apply(&update);
+        let dirty = std::mem::take(&mut schedule.dirty);
+        if let Some(update) = schedule.progress.since(&saved_progress, &dirty) {
+            stored_version = port.save_progress(&stored_version, &update).await?;
+            saved_progress.apply(&update);
         }
 
         let turns = match decision {
@@ -102,20 +99,20 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
         }
 
         if find_online.is_terminated() {
-            let pause = ONLINE_CHECK_INTERVAL + Duration::from_millis(schedule.call.asked.len() as u64);
-            let known = schedule.call.known.clone();
+            let pause = ONLINE_CHECK_INTERVAL + Duration::from_millis(schedule.presence.asked.len() as u64);
+            let known = schedule.presence.known.clone();
             find_online.set(sleep(pause).then(|()| port.find_online(Some(known))).fuse());
         }
 
         // Results are collected for a moment, so that a large rollout isn't stored for each of its machines.
-        let gather = Duration::from_micros(GATHER_MICROS_PER_MACHINE * saved.machines.len() as u64);
+        let gather = Duration::from_micros(GATHER_MICROS_PER_MACHINE * saved_progress.machines.len() as u64);
         let mut until = Instant::now() + POLL;
         loop {
             tokio::select! {
                 biased;
-                call = &mut find_online => {
-                    schedule.call = call?;
-                    schedule.touch_all();
+                presence = &mut find_online => {
+                    schedule.presence = presence?;
+                    schedule.mark_all_dirty();
                 }
                 Some(()) = steps.collect_next() => until = until.min(Instant::now() + gather),
                 () = sleep_until(until) => break,
@@ -168,7 +165,7 @@ impl Steps {
     }
 
     fn is_watching(&self) -> bool {
-        self.open.values().any(|step| step.began.elapsed() >= WATCHING)
+        self.open.values().any(|step| step.began.elapsed() >= MIN_WATCHING_TIME)
     }
 
     fn has_finished_machine(&self) -> bool {

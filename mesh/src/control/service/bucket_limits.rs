@@ -13,8 +13,7 @@ use super::{FailureLog, Service, stream_info};
 use crate::error::MeshError;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// No limit is raised beyond this many bytes for each member.
-const PER_MEMBER: u64 = 1 << 20;
+const MAX_BYTES_PER_MEMBER: u64 = 1 << 20;
 
 impl Service {
     pub(super) async fn grow_buckets(&self) -> Result<(), String> {
@@ -28,13 +27,13 @@ impl Service {
             for (bucket, failures) in &mut buckets {
                 failures.note(
                     "check or raise the size limit of a bucket that machines write to",
-                    self.make_room(bucket).await,
+                    self.raise_limit_if_nearly_full(bucket).await,
                 );
             }
         }
     }
 
-    async fn make_room(&self, bucket: &str) -> Result<(), MeshError> {
+    async fn raise_limit_if_nearly_full(&self, bucket: &str) -> Result<(), MeshError> {
         let mesh = &self.connections.mesh;
         let info = stream_info(mesh, &kv_stream(bucket)).await?;
         let members = self.member_cache().members.len() as u64;
@@ -55,7 +54,7 @@ impl Service {
 /// A bucket that is three quarters full grows by half. A negative `limit` means that it has none.
 fn raised_limit(limit: i64, used: u64, members: u64) -> Option<i64> {
     let limit = u64::try_from(limit).ok()?;
-    let raised = (limit + limit / 2).min(members * PER_MEMBER);
+    let raised = (limit + limit / 2).min(members * MAX_BYTES_PER_MEMBER);
     if used < limit / 4 * 3 || raised <= limit {
         return None;
     }

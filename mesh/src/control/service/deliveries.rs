@@ -1,14 +1,11 @@
 //! Decides when the entries of each module are compared with the state. It does no I/O, and time is an
 //! argument.
 //!
-//! A comparison needs a reason. A new version of the module, or a write to its entries, is one for the
-//! machines concerned. A sign that the broker has lost something is one for all machines.
-//!
 //! While nothing changes, only the counters of the two buckets are read. Otherwise, this is compared:
 //!
-//! - All modules after a start, a new connection or a state that was written back, and when a bucket is new,
-//!   has fewer entries or has a lower sequence number. Also about once an hour, because new entries can hide
-//!   a loss from the counters.
+//! - All modules after a start, a new connection or a state that was written back, and when a bucket is new, has
+//!   fewer entries or has a lower sequence number. Also about once an hour, because new entries can hide a loss
+//!   from the counters.
 //! - For a new version of a module, its machines that have changed or were written to, once the command has
 //!   stopped writing, or after a minute.
 //! - After any other write, the machines that were written to, at most about once a minute.
@@ -39,7 +36,7 @@ pub(super) struct BrokerEpoch {
     /// Changes with each new connection to the broker, which may have been restarted in between.
     pub connection: u64,
     /// When the state was last written back into a broker that had lost it.
-    pub restored: u64,
+    pub written_back_at_ms: u64,
 }
 
 /// What the broker reports about a bucket's stream. It shows writes and losses without reading any entry.
@@ -53,8 +50,7 @@ pub(super) struct BucketCounters {
 }
 
 impl BucketCounters {
-    /// Whether the bucket has only grown since the `earlier` reading.
-    const fn follows(&self, earlier: &Self) -> bool {
+    const fn has_only_grown_since(&self, earlier: &Self) -> bool {
         self.created == earlier.created
             && self.last_sequence >= earlier.last_sequence
             && self.entries >= earlier.entries
@@ -95,16 +91,16 @@ struct ModuleDelivery {
     /// The entries were right when the buckets had these counters.
     checked_counters: Counters,
     checked_at: Instant,
-    /// Until then, writes cause no comparison.
-    rests_until: Instant,
+    ignores_writes_until: Instant,
 }
 
 impl ModuleDelivery {
-    /// What is to be done for this module now. `is_quiet` says that the counters have stopped changing.
+    /// `is_quiet` means that the counters have stopped changing.
     fn next_delivery(&self, counters: &Counters, is_quiet: bool, now: Instant) -> Option<Delivery> {
         // Waiting for the end of the writes saves a second comparison.
         let has_waited = is_quiet || now > self.checked_at + WRITES_EVERY;
-        let may_be_written = self.checked_counters != *counters && has_waited && now >= self.rests_until;
+        let may_be_written =
+            self.checked_counters != *counters && has_waited && now >= self.ignores_writes_until;
 
         let is_due = match self.due {
             Some(at) => at <= now && (has_waited || !self.waits_for_writer),
@@ -161,8 +157,9 @@ impl Deliveries {
     }
 
     pub(crate) fn note_counters(&mut self, counters: Counters, now: Instant) {
-        let is_whole = counters.iter().zip(&self.counters).all(|(new, old)| new.follows(old));
-        if !is_whole {
+        let has_only_grown =
+            counters.iter().zip(&self.counters).all(|(new, old)| new.has_only_grown_since(old));
+        if !has_only_grown {
             // The broker has lost something, so the next round compares all modules.
             self.last_full = None;
         }
@@ -200,7 +197,7 @@ impl Deliveries {
     ) -> DeliveryRound {
         // The first declaration changes the epoch, but nothing was lost, and its command is about to write.
         let is_connected = self.last_full.is_some_and(|(known, _)| known.connection == epoch.connection);
-        let had_nothing = is_connected && self.modules.is_empty();
+        let is_first_declaration = is_connected && self.modules.is_empty();
 
         let longest = ALL_EVERY + Duration::from_millis(self.entries());
         let is_full = self.last_full.is_none_or(|(known, at)| known != epoch || now > at + longest);
@@ -219,7 +216,7 @@ impl Deliveries {
 
         let is_quiet = self.is_quiet();
         for (name, module) in &mut self.modules {
-            if is_full && !had_nothing {
+            if is_full && !is_first_declaration {
                 module.due = Some(now);
                 module.needs_all = true;
                 module.waits_for_writer = false;
@@ -251,7 +248,7 @@ impl Deliveries {
                 repairs: 0,
                 checked_counters: known.map_or(self.counters, |known| known.checked_counters),
                 checked_at: now,
-                rests_until: now,
+                ignores_writes_until: now,
             };
             self.modules.insert(name, module);
             has_new_version = true;
@@ -260,12 +257,12 @@ impl Deliveries {
     }
 
     pub(super) fn done(&mut self, name: &str, result: DeliveryResult, now: Instant) {
-        let rest = WRITES_EVERY + Duration::from_millis(self.entries_per_module());
+        let pause = WRITES_EVERY + Duration::from_millis(self.entries_per_module());
         let Some(module) = self.modules.get_mut(name) else { return };
 
-        // Only a comparison that writes have caused, rather than a scheduled one, begins a rest.
+        // Only a comparison that writes have caused, rather than a scheduled one, begins a pause.
         if result != DeliveryResult::Unchanged && module.due.is_none() {
-            module.rests_until = now + rest;
+            module.ignores_writes_until = now + pause;
         }
         module.checked_counters = self.counters;
         module.checked_at = now;
@@ -276,7 +273,7 @@ impl Deliveries {
         module.needs_all = result == DeliveryResult::Repaired;
         if result == DeliveryResult::Repaired {
             let backoff = Duration::from_secs(2_u64.saturating_pow(module.repairs));
-            module.due = Some(now + backoff.min(rest));
+            module.due = Some(now + backoff.min(pause));
             module.repairs = module.repairs.saturating_add(1);
         } else {
             module.due = None;
@@ -299,8 +296,12 @@ mod tests {
     /// The seconds up to `last` at which the only module is read.
     fn reads(last: u64, event: impl Fn(u64, &mut Mesh)) -> Vec<u64> {
         let bucket = BucketCounters { created: 1, last_sequence: 500, entries: 500 };
-        let mut mesh =
-            Mesh { epoch: BrokerEpoch { connection: 0, restored: 0 }, version: 0, bucket, fails: false };
+        let mut mesh = Mesh {
+            epoch: BrokerEpoch { connection: 0, written_back_at_ms: 0 },
+            version: 0,
+            bucket,
+            fails: false,
+        };
         let mut deliveries = Deliveries::default();
         let start = Instant::now();
 
@@ -333,7 +334,7 @@ mod tests {
         let seconds = reads(200, |second, mesh| match second {
             10 => mesh.version += 1,
             20 => mesh.epoch.connection += 1,
-            30 => mesh.epoch.restored += 1,
+            30 => mesh.epoch.written_back_at_ms += 1,
             42 => mesh.bucket.entries -= 1,
             51 => mesh.bucket.last_sequence -= 1,
             60 => mesh.bucket.created += 1,
@@ -364,10 +365,11 @@ mod tests {
     fn first_declaration_is_left_to_its_command() {
         let mut deliveries = Deliveries::default();
         let now = Instant::now();
-        deliveries.next_round(BrokerEpoch { connection: 0, restored: 0 }, BTreeMap::new(), now);
+        deliveries.next_round(BrokerEpoch { connection: 0, written_back_at_ms: 0 }, BTreeMap::new(), now);
 
         let versions = [("app".to_owned(), (Some("1".to_owned()), None, 7))];
-        let round = deliveries.next_round(BrokerEpoch { connection: 0, restored: 7 }, versions.into(), now);
+        let round =
+            deliveries.next_round(BrokerEpoch { connection: 0, written_back_at_ms: 7 }, versions.into(), now);
         assert_eq!(round.modules, []);
     }
 

@@ -1,5 +1,5 @@
-//! Notices when the broker has stopped copying a bucket into the stream that machines read, and creates that
-//! stream again. Also tells the machines where it ends.
+//! Notices when the broker has stopped copying a bucket into the *feed*, the stream that machines read, and
+//! creates that stream again. Also tells the machines where it ends.
 //!
 //! In a cluster, the feed can stay behind for good after the brokers' stores were restored. It only holds
 //! copies, so deleting it loses nothing. Only the leader does this.
@@ -18,7 +18,7 @@ use super::policy::FeedLag;
 use super::{FailureLog, Service, stream_info};
 use crate::broker::request::stream;
 use crate::broker::{BrokerConnection, BrokerError};
-use crate::control::setup::prepare_service;
+use crate::control::setup::create_missing_stores;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
@@ -53,7 +53,7 @@ impl Service {
         loop {
             ticks.tick().await;
             if *self.is_leader.borrow() {
-                // Machines that get nothing poll.
+                // A machine that gets no announcement polls instead.
                 self.send_stream_ends().await.or_log("announce the latest stream positions to the machines");
             }
         }
@@ -96,7 +96,7 @@ impl Service {
 
         let deleted = mesh.jetstream().delete_stream(MACHINES).await;
         deleted.map_err(|error| BrokerError::no_answer(MACHINES, &error))?;
-        prepare_service(&self.connections, self.settings.replicas).await?;
+        create_missing_stores(&self.connections, self.settings.replicas).await?;
         Ok(())
     }
 }

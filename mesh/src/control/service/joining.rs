@@ -38,27 +38,25 @@ const READY_LIMIT: Duration = Duration::from_secs(4);
 impl Service {
     pub(super) async fn let_machines_join(&self) -> Result<(), String> {
         let announce = async {
-            self.ready().await;
+            self.wait_for_members().await;
             tracing::info!("machines can join");
             std::future::pending().await
         };
 
         tokio::select! {
-            ended = self.serve(key::JOIN) => ended,
-            ended = self.serve(key::RENEW) => ended,
+            ended = self.answer_requests(key::JOIN) => ended,
+            ended = self.answer_requests(key::RENEW) => ended,
             ended = announce => ended,
         }
     }
 
-    /// Waits until the vault was asked for its copy of the members, and the broker has all cached members.
-    /// Before that, a name whose record the broker has lost would look free.
-    async fn ready(&self) {
-        let _ = self.has_asked_vault.subscribe().wait_for(|has| *has).await;
-        let _ = self.has_members.subscribe().wait_for(|has| *has).await;
+    async fn wait_for_members(&self) {
+        let _ = self.has_asked_vault_for_members.subscribe().wait_for(|has| *has).await;
+        let _ = self.are_members_synced.subscribe().wait_for(|has| *has).await;
     }
 
     /// Answers requests. Those that fail get no reply and are sent again.
-    async fn serve(&self, subject: &'static str) -> Result<(), String> {
+    async fn answer_requests(&self, subject: &'static str) -> Result<(), String> {
         let client = self.connections.mesh.client();
         let requests =
             client.queue_subscribe(subject, "serve".to_owned()).await.map_err(|error| error.to_string())?;
@@ -70,7 +68,7 @@ impl Service {
     async fn answer(&self, subject: &str, message: Message) {
         // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = message.reply.filter(|reply| is_inbox(reply)) else { return };
-        if timeout(READY_LIMIT, self.ready()).await.or_log("wait for the members").is_none() {
+        if timeout(READY_LIMIT, self.wait_for_members()).await.or_log("wait for the members").is_none() {
             return;
         }
 
@@ -105,7 +103,6 @@ impl Service {
 
         let mut member_cache = self.member_cache();
         let member = match stored {
-            // `offer` returns the member cache's own record if that is newer.
             Some(stored) => Some(member_cache.offer(&stored).unwrap_or(stored)),
             // A deletion would have left a marker, so the broker may have lost the entry.
             None if revision == 0 => member_cache.members.get(node).cloned(),
@@ -176,9 +173,9 @@ impl Service {
 
     /// Issues new JWTs. The request needs no proof, because they only work with the member's private keys.
     async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
-        // A request without a name comes from an operator's command. It asks before a change, to have our
-        // copy of what is declared written back, and afterwards, to have the change copied. It reports a
-        // lasting fault itself.
+        // A request without a name comes from an operator's command. Before a change, it makes `serve` write
+        // back its copy of the state, and afterwards copy the change. The command reports a lasting fault
+        // itself.
         if node.is_empty()
             && let Err(error) = self.update_copy().await
         {
@@ -191,8 +188,7 @@ impl Service {
         let member = if is_host_name(&node) { self.member(&node).await?.0 } else { None };
         let Some(member) = member else { return Ok(JoinReply::Removed) };
 
-        // A provider is a module that serves modules on other machines. Its machine's JWT may read all
-        // assignments, so the machine's word for it is not enough.
+        // The JWT of a provider's machine may read all assignments, so the machine's claim is checked.
         let mut role = MachineRole::Client;
         if let Some(module) = provider {
             let key = key::module_key(&node, &module)?;
@@ -219,7 +215,7 @@ impl Service {
             // Its JWTs have expired by the time another machine can have its name, so they need no
             // revocation.
             seconds = seconds.min(self.options.reuse_after.as_secs().try_into().unwrap_or(seconds));
-            // For the same reason, its time offline counts anew from this JWT.
+            // For the same reason, its time offline counts again from now.
             self.away.lock().remove(&keys.node);
         }
 

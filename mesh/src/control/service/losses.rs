@@ -64,22 +64,22 @@ impl Service {
         RestoreEpoch { connection: self.connection_number(), vault_run: *self.vault_runs.borrow() }
     }
 
-    /// Stores the losses that a status poll has `reported`. `known` is this instance's copy of the record,
-    /// which is written back if the broker loses it.
+    /// Stores the losses that a status poll has `reported`. `last_record` is this instance's copy of the
+    /// record, which is written back if the broker loses it.
     pub(super) async fn record_losses(
         &self,
         epoch: RestoreEpoch,
         status: &MeshStatus,
         reported: &RestoreLosses,
-        known: &mut RestoreLosses,
+        last_record: &mut RestoreLosses,
     ) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let (stored, revision) = RestoreLosses::load(state).await?;
 
         let snapshot = self.store.latest();
-        known.drop_replaced_revisions(&snapshot);
+        last_record.drop_replaced_revisions(&snapshot);
         let mut record = stored.clone().unwrap_or_default();
-        record.merge(known);
+        record.merge(last_record);
         record.merge(reported);
         record.drop_ended(&self.connections, &snapshot).await?;
 
@@ -90,8 +90,8 @@ impl Service {
                 saved => saved?,
             }
         }
-        log_new_losses(known, &record);
-        *known = record;
+        log_new_losses(last_record, &record);
+        *last_record = record;
 
         let mut heard = self.heard.lock();
         heard.names.retain(|node| status.views.contains_key(node) || status.away.contains_key(node));
@@ -105,7 +105,9 @@ impl Service {
 
         let answer = async |request| {
             // Without a reply, the command asks all machines.
-            self.tell_unheard(request).await.or_log("list the machines that have not answered a status poll");
+            self.answer_unheard_request(request)
+                .await
+                .or_log("list the machines that have not answered a status poll");
         };
         requests.for_each_concurrent(MAX_REQUESTS, answer).await;
         Err("the subscription ended".to_owned())
@@ -130,12 +132,13 @@ impl Service {
         Err("the subscription ended".to_owned())
     }
 
-    async fn tell_unheard(&self, request: Message) -> Result<(), MeshError> {
+    async fn answer_unheard_request(&self, request: Message) -> Result<(), MeshError> {
         // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = request.reply.filter(|reply| is_inbox(reply)) else { return Ok(()) };
         let UnheardRequest { modules } = decode(&request.payload)?;
 
-        // Loading writes back what the broker alone has lost, which the command must not take for a loss.
+        // Loading writes back what only the broker has lost, so that the command doesn't mistake it for a
+        // loss.
         let machines = self.store.load().await?.machines_of(&modules);
         let reply = self.heard.lock().unheard(self.restore_epoch(), machines);
 
@@ -144,15 +147,15 @@ impl Service {
     }
 }
 
-fn log_new_losses(known: &RestoreLosses, record: &RestoreLosses) {
-    for module in record.revisions.keys().filter(|module| !known.revisions.contains_key(*module)) {
+fn log_new_losses(last_record: &RestoreLosses, record: &RestoreLosses) {
+    for module in record.revisions.keys().filter(|module| !last_record.revisions.contains_key(*module)) {
         tracing::warn!(
             module,
             "a backup was restored that lacks the module's newest revision, so changes to the module are \
              refused: run `{APPLY_NOW}`"
         );
     }
-    for name in record.secrets.keys().filter(|name| !known.secrets.contains_key(*name)) {
+    for name in record.secrets.keys().filter(|name| !last_record.secrets.contains_key(*name)) {
         tracing::warn!(
             name,
             "a backup was restored that lacks the newest value of a secret: run the command that \

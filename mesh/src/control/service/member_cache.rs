@@ -34,8 +34,7 @@ use crate::control::state::removed_machines;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
-/// Number of concurrent requests.
-const AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 /// How often the vault is told that it has all members. It accepts a proof of a name that has expired since
 /// the machine joined, but only if the proof was still valid at the last such confirmation.
 const CONFIRM_EVERY: Duration = Duration::from_hours(1);
@@ -62,7 +61,7 @@ struct MemberSnapshot {
     /// Number of entries that are still to come.
     left: u64,
     /// The members that are the same on the broker and in the member cache.
-    same: BTreeSet<String>,
+    in_sync: BTreeSet<String>,
 }
 
 impl Service {
@@ -89,7 +88,7 @@ impl Service {
 
         loop {
             failures.note("synchronize the list of members with the broker", self.follow_members().await);
-            self.has_members.send_replace(false);
+            self.are_members_synced.send_replace(false);
             sleep(TICK / 2).await;
         }
     }
@@ -97,7 +96,7 @@ impl Service {
     /// Adds the broker's members to the member cache, and writes back those that it lacks or has older
     /// records of.
     async fn follow_members(&self) -> Result<(), MeshError> {
-        let (sender, events) = mpsc::channel(AT_ONCE);
+        let (sender, events) = mpsc::channel(CONCURRENT_REQUESTS);
 
         tokio::select! {
             () = watch(self.connections.state.clone(), StreamFilter::bucket(MEMBERS, ">"), sender) => Ok(()),
@@ -111,22 +110,24 @@ impl Service {
 
         while let Some(event) = events.recv().await {
             match event {
-                StreamEvent::Begun(left) => snapshot = Some(MemberSnapshot { left, same: BTreeSet::new() }),
+                StreamEvent::Begun(left) => {
+                    snapshot = Some(MemberSnapshot { left, in_sync: BTreeSet::new() });
+                }
                 StreamEvent::Lost | StreamEvent::NoBucket => return Ok(()),
                 // A misdirected entry is a broker's reply that landed in the bucket. It counts towards
                 // `left`.
                 StreamEvent::Entry(entry) | StreamEvent::Misdirected(entry) => {
-                    let same = self.note_entry(entry, snapshot.is_some()).await?;
+                    let in_sync = self.note_entry(entry, snapshot.is_some()).await?;
                     if let Some(snapshot) = &mut snapshot {
                         snapshot.left = snapshot.left.saturating_sub(1);
-                        snapshot.same.extend(same);
+                        snapshot.in_sync.extend(in_sync);
                     }
                 }
             }
 
             if let Some(complete) = snapshot.take_if(|snapshot| snapshot.left == 0) {
-                self.write_back(&complete.same).await?;
-                self.has_members.send_replace(true);
+                self.write_back(&complete.in_sync).await?;
+                self.are_members_synced.send_replace(true);
             }
         }
         Ok(())
@@ -144,7 +145,7 @@ impl Service {
             return Ok(None);
         };
         let newer = self.offer_to_cache(&node, &entry);
-        self.unsent.lock().insert(node.clone());
+        self.unsent_to_vault.lock().insert(node.clone());
 
         // After a snapshot, `write_back` restores all members at once.
         let Some(newer) = newer else { return Ok(Some(node)) };
@@ -187,30 +188,30 @@ impl Service {
         .await
     }
 
-    /// Gives the broker the revoked keys and all members except the `same`.
-    async fn write_back(&self, same: &BTreeSet<String>) -> Result<(), MeshError> {
+    /// Gives the broker the revoked keys and all members except the `in_sync`.
+    async fn write_back(&self, in_sync: &BTreeSet<String>) -> Result<(), MeshError> {
         self.restore_access().await?;
 
         let has_access = !self.member_cache().access.is_empty();
         if has_access && let Some(system) = &self.system {
-            self.send_if_older(system).await?;
+            self.send_accounts_if_outdated(system).await?;
         }
 
-        self.restore_lost_members(same).await?;
+        self.restore_lost_members(in_sync).await?;
         self.correct_removal_marks().await
     }
 
-    async fn restore_lost_members(&self, same: &BTreeSet<String>) -> Result<(), MeshError> {
+    async fn restore_lost_members(&self, in_sync: &BTreeSet<String>) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let lost: Vec<_> = self
             .member_cache()
             .members
             .values()
-            .filter(|member| !same.contains(member.node()))
+            .filter(|member| !in_sync.contains(member.node()))
             .cloned()
             .collect();
         let restoring = stream::iter(&lost).map(|member| restore_member(state, self.settings.pin, member));
-        let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
+        let restored: Vec<bool> = restoring.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
 
         let members = restored.into_iter().filter(|was_lost| *was_lost).count();
         if members > 0 {
@@ -248,32 +249,32 @@ impl Service {
     /// Takes the members that a newly started vault has kept, and sends it those that it lacks. A mesh
     /// needn't have a vault.
     async fn sync_vault(&self, sync: &mut VaultSync) -> Result<(), MeshError> {
-        if !*self.has_members.borrow() {
+        if !*self.are_members_synced.borrow() {
             return Ok(());
         }
 
         let revoked = self.member_cache().newest_access().map(|access| access.list.updated);
-        let lacks_nothing = sync.access == revoked && self.unsent.lock().is_empty();
+        let lacks_nothing = sync.access == revoked && self.unsent_to_vault.lock().is_empty();
         if lacks_nothing && sync.answered.is_some_and(|at| at.elapsed() < ASK_EVERY) {
             return Ok(());
         }
 
-        // Joining waits for `has_asked_vault`, so that nobody takes a name that the broker has merely lost.
-        // It is also set without an answer, since there may be no vault.
+        // Joining waits for `has_asked_vault_for_members`, so that nobody takes a name that the broker has
+        // merely lost. It is also set without an answer, since there may be no vault.
         let Some(status) = self.connections.vault_status().await else {
-            self.has_asked_vault.send_replace(true);
+            self.has_asked_vault_for_members.send_replace(true);
             return Ok(());
         };
 
         let has_restarted = status.key.text != sync.key;
         if has_restarted {
             self.vault_runs.send_modify(|runs| *runs += 1);
-            self.take_from_vault().await?;
+            self.import_from_vault().await?;
             *sync = VaultSync { key: status.key.text, ..VaultSync::default() };
             let all: Vec<_> = self.member_cache().members.keys().cloned().collect();
-            self.unsent.lock().extend(all);
+            self.unsent_to_vault.lock().extend(all);
         }
-        self.has_asked_vault.send_replace(true);
+        self.has_asked_vault_for_members.send_replace(true);
         sync.answered = Some(Instant::now());
 
         let access =
@@ -295,10 +296,10 @@ impl Service {
 
     /// After a failure, only those that the vault hasn't answered are sent again.
     async fn send_members(&self, sync: &mut VaultSync) -> Result<(), MeshError> {
-        let mut left = std::mem::take(&mut *self.unsent.lock());
+        let mut left = std::mem::take(&mut *self.unsent_to_vault.lock());
         let mut answers = stream::iter(left.clone())
             .map(async |node| self.send_member(&node).await.map(|is_accepted| (node, is_accepted)))
-            .buffer_unordered(AT_ONCE / 4);
+            .buffer_unordered(CONCURRENT_REQUESTS / 4);
 
         while let Some(answer) = answers.next().await {
             match answer {
@@ -307,7 +308,7 @@ impl Service {
                     sync.has_accepted |= is_accepted;
                 }
                 Err(error) => {
-                    self.unsent.lock().append(&mut left);
+                    self.unsent_to_vault.lock().append(&mut left);
                     return Err(error);
                 }
             }
@@ -316,7 +317,7 @@ impl Service {
     }
 
     /// Reads the vault's own member cache, page by page, and takes over what is newer than ours.
-    async fn take_from_vault(&self) -> Result<(), MeshError> {
+    async fn import_from_vault(&self) -> Result<(), MeshError> {
         let mut after = String::new();
         while let ServiceReply::Kept(members, access) =
             self.connections.ask_vault(ServiceRequest::ListKept(after.clone())).await?
@@ -326,7 +327,7 @@ impl Service {
             }
 
             // Only a record with an operator's signature or a valid proof of its name is believed.
-            let is_news = |member: &&MeshMember| {
+            let is_newer_and_proven = |member: &&MeshMember| {
                 let member_cache = self.member_cache();
                 member_cache
                     .members
@@ -334,7 +335,7 @@ impl Service {
                     .is_none_or(|known| member_cache.outranks(member, known))
                     && member_cache.is_proven(member, &self.settings.trust)
             };
-            for member in members.iter().filter(is_news) {
+            for member in members.iter().filter(is_newer_and_proven) {
                 restore_member(&self.connections.state, self.settings.pin, member).await?;
                 self.member_cache().offer(member);
             }
@@ -384,7 +385,7 @@ impl Service {
             let Some(task) = checks.due(&current, is_leader, Instant::now()) else { continue };
 
             let result = match task {
-                AccountTask::Compare => self.send_if_older(system).await,
+                AccountTask::Compare => self.send_accounts_if_outdated(system).await,
                 AccountTask::Recheck => self.recheck_connections().await,
             };
             let has_succeeded = failures.note("send the revoked keys to the brokers", result);
@@ -433,7 +434,7 @@ impl Service {
     }
 
     /// Sends the member cache's JWTs if a broker has an older one, and none has a newer one.
-    async fn send_if_older(&self, system: &BrokerConnection) -> Result<(), MeshError> {
+    async fn send_accounts_if_outdated(&self, system: &BrokerConnection) -> Result<(), MeshError> {
         let jwts = account_jwts(system, &self.settings.account).await?;
         let issued: Vec<_> = jwts.iter().map(|jwt| issued_at(jwt)).collect();
 

@@ -6,7 +6,7 @@ use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::RunningService;
 use crate::control::state::{MachineState, ModuleRolloutState, RolloutView};
-use crate::control::status_poll::{Condition, MeshStatus};
+use crate::control::status_poll::{MeshStatus, PolledState};
 
 /// The label of `quartermaster_mesh_problem` for a rollout that has stalled, or has rolled back a secret.
 const ROLLOUTS: &str = "rollouts";
@@ -74,7 +74,7 @@ impl ServeMetrics {
                 "quartermaster_mesh_modules",
                 "Modules on machines by state, excluding those that a rollout has not reached yet",
                 "state",
-                &Condition::ALL.map(Condition::name),
+                &PolledState::ALL.map(PolledState::name),
             )?,
             rollouts: gauges(
                 "quartermaster_mesh_rollouts",
@@ -119,7 +119,7 @@ impl ServeMetrics {
             set(&self.machines, state, *count);
         }
 
-        for state in Condition::ALL {
+        for state in PolledState::ALL {
             let findings = status.views.values().flat_map(|view| view.modules.values());
             // A state is expected if the machine only waits for its turn in a rollout. Skipped actions do count.
             let count = findings

@@ -77,11 +77,11 @@ struct Service {
     /// This instance's own copy of the members and the revoked keys.
     member_cache: Arc<Mutex<MemberCache>>,
     /// The members that the vault hasn't got yet.
-    unsent: Mutex<BTreeSet<String>>,
+    unsent_to_vault: Mutex<BTreeSet<String>>,
     /// True while the broker has all cached members.
-    has_members: watch::Sender<bool>,
+    are_members_synced: watch::Sender<bool>,
     /// True once the vault was asked for the members that it keeps.
-    has_asked_vault: watch::Sender<bool>,
+    has_asked_vault_for_members: watch::Sender<bool>,
     /// Counts the starts of a vault that were noticed. Each makes the task `batches` check the vault again.
     vault_runs: watch::Sender<u64>,
     vault_need: Mutex<VaultNeed>,
@@ -94,8 +94,7 @@ struct Service {
 /// Remembers whether any module needs the vault, because finding that out reads all plans.
 #[derive(Default)]
 struct VaultNeed {
-    /// The time of the last change of the state for which this was found.
-    changed: u64,
+    state_changed_at_ms: u64,
     is_needed: bool,
 }
 
@@ -129,9 +128,9 @@ pub(crate) async fn run(
         options,
         connections,
         system,
-        unsent: Mutex::default(),
-        has_members: watch::Sender::new(false),
-        has_asked_vault: watch::Sender::new(false),
+        unsent_to_vault: Mutex::default(),
+        are_members_synced: watch::Sender::new(false),
+        has_asked_vault_for_members: watch::Sender::new(false),
         vault_runs: watch::Sender::new(0),
         vault_need: Mutex::default(),
         is_leader: watch::Sender::new(false),
@@ -143,11 +142,9 @@ pub(crate) async fn run(
     });
 
     let mut tasks = Tasks::default();
-    // Keeps the broker's buckets as the state says.
     tasks.add("state", &service, async |service| service.reconcile_state().await);
     // Has the vault put into effect the secrets that were set together with a change of a module.
     tasks.add("batches", &service, async |service| service.reconcile_batches().await);
-    // Raises the size limits of the buckets that machines write.
     tasks.add("room", &service, async |service| service.grow_buckets().await);
     // Updates the copy of the state on disk when an operator's command asks for that.
     tasks.add("copy", &service, async |service| service.follow_commands().await);
@@ -155,14 +152,13 @@ pub(crate) async fn run(
     // Creates the stream that machines read again if the broker has stopped filling it.
     tasks.add("feed", &service, async |service| service.repair_feed().await);
     tasks.add("ends", &service, async |service| service.announce_stream_ends().await);
-    // Checks the machines' reads, and passes them on to the broker.
     tasks.add("relay", &service, async |service| service.relay_reads().await);
     tasks.add("joining", &service, async |service| service.let_machines_join().await);
     tasks.add("rollouts", &service, async |service| service.lead().await);
     tasks.add("survey", &service, async |service| service.watch_machines().await);
     // Tells commands which machines they must ask themselves whether a restore has lost something.
     tasks.add("unheard", &service, async |service| service.tell_unheard_machines().await);
-    // Makes the same check for commands that only have the vault's socket.
+    // Tells the vault what a restore has lost, for commands that only have the vault's socket.
     tasks.add("losses", &service, async |service| service.tell_vault_losses().await);
     tasks.add("version", &service, async |service| tell_version(&service.connections.state).await);
     let overseer = tasks.supervise("service");

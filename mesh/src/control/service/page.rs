@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::RunningService;
 use crate::control::state::RolloutView;
-use crate::control::status_poll::{Condition, MeshStatus};
+use crate::control::status_poll::{MeshStatus, PolledState};
 
 /// Number of findings, and of machines in each, that are shown.
 const MAX_FINDINGS: usize = 100;
@@ -112,8 +112,8 @@ fn findings_section(status: &MeshStatus) -> Html {
                 thead { tr { th { "Machines" } th { "Module" } th { "Reason" } } }
                 tbody {
                     @for group in status.findings.iter().take(MAX_FINDINGS) {
-                        // States are ordered from the worst, so this means failed or offline.
-                        @let severity = if group.state <= Condition::Offline { "bad" } else { "warn" };
+                        // The worst states come first, so this means failed or offline.
+                        @let severity = if group.state <= PolledState::Offline { "bad" } else { "warn" };
                         @let named = group.machines.get(..MAX_NAMED).unwrap_or(&group.machines);
                         tr {
                             td.many { (count(group.machines.len())) }

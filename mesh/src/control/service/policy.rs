@@ -24,9 +24,9 @@ const RECHECK_AFTER: Duration = Duration::from_secs(5);
 /// A sequence number on the broker. Other clocks may differ from ours, so its age counts from when we first
 /// saw it.
 #[derive(Debug, Default)]
-struct Sequence(Option<(u64, Instant)>);
+struct ObservedSequence(Option<(u64, Instant)>);
 
-impl Sequence {
+impl ObservedSequence {
     fn age(&mut self, number: u64, now: Instant) -> Duration {
         let since = match self.0 {
             Some((known, since)) if known == number => since,
@@ -39,7 +39,7 @@ impl Sequence {
 
 /// Follows the revision of the leader's entry, to tell when its lease has run out.
 #[derive(Debug, Default)]
-pub(super) struct Election(Sequence);
+pub(super) struct Election(ObservedSequence);
 
 impl Election {
     /// Whether to write the leader's entry, which has this revision.
@@ -51,7 +51,7 @@ impl Election {
 
 /// Watches the stream into which the broker copies the machines' entries, while it lacks one of them.
 #[derive(Debug, Default)]
-pub(super) struct FeedLag(Sequence);
+pub(super) struct FeedLag(ObservedSequence);
 
 impl FeedLag {
     pub(crate) fn is_stalled(&mut self, last_sequence: u64, now: Instant) -> bool {
@@ -64,8 +64,8 @@ impl FeedLag {
 pub(super) struct Repairs(BTreeMap<(String, String), u32>);
 
 impl Repairs {
-    /// The repairs after this status poll, with machine and module. They become ever rarer, in case they
-    /// don't help.
+    /// The repairs that are due after this status poll, with machine and module. They back off exponentially,
+    /// in case they don't help.
     pub(super) fn due<'a>(
         &mut self,
         views: &'a BTreeMap<String, MachineView>,
@@ -80,7 +80,6 @@ impl Repairs {
                 let count = before.get(&place).map_or(1, |count| count.saturating_add(1));
                 self.0.insert(place, count);
 
-                // The first time, the change may still be on its way.
                 if count > 1 && count.is_power_of_two() {
                     due.push((node, module, repair));
                 }
@@ -99,7 +98,7 @@ pub(super) struct Absences {
 }
 
 impl Absences {
-    /// After a status poll that has failed, no machine is known to be `away`.
+    /// After a status poll that has failed, `away` is empty.
     pub(super) fn update<'a>(
         &mut self,
         connection: u64,

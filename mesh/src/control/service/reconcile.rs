@@ -31,9 +31,10 @@ use crate::broker::entries::{MARK, read_entries};
 use crate::broker::request::stream;
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::copies::{copy_archives, restore_copies};
-use crate::control::setup::prepare_service;
+use crate::control::setup::create_missing_stores;
 use crate::control::state::{
-    ComparedModule, FEW, Scope, Snapshot, activate_batches, deliver, setting_of_key, vault_batches,
+    ComparedModule, EntryScope, MAX_READ_SINGLY, Snapshot, activate_batches, deliver, setting_of_key,
+    vault_batches,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -66,13 +67,14 @@ impl Service {
     /// must not wait for a vault.
     pub(super) async fn reconcile_batches(&self) -> Result<(), String> {
         let mut failures = FailureLog::default();
-        // With which state, connection and run of the vault they last agreed, and when.
-        let mut agreed: Option<(_, Instant)> = None;
+        // The state, connection and run of the vault with which the batches last agreed, and when.
+        let mut last_agreement: Option<(_, Instant)> = None;
 
         loop {
             let snapshot = self.store.latest();
-            let current = (snapshot.changed(), self.connection_number(), *self.vault_runs.borrow());
-            let is_due = agreed.is_none_or(|(known, at)| known != current || at.elapsed() > BATCHES_EVERY);
+            let current = (snapshot.changed_at_ms(), self.connection_number(), *self.vault_runs.borrow());
+            let is_due =
+                last_agreement.is_none_or(|(known, at)| known != current || at.elapsed() > BATCHES_EVERY);
 
             // A mesh needn't have a vault, and `status` reports one that is down.
             if is_due
@@ -80,7 +82,7 @@ impl Service {
                     vault_batches(&self.connections).await.or_log("list the vault's batches of secrets")
             {
                 if snapshot.activations(&vault).is_empty() {
-                    agreed = Some((current, Instant::now()));
+                    last_agreement = Some((current, Instant::now()));
                 } else {
                     let activated = activate_batches(&self.connections, &self.store).await;
                     failures.note("activate new secrets in the vault", activated.map(drop));
@@ -127,19 +129,21 @@ impl Service {
         let connections = &self.connections;
         let now = Instant::now();
         // After a new connection or a restore, anything may be lost, so a new epoch makes everything due.
-        let mut epoch =
-            BrokerEpoch { connection: self.connection_number(), restored: self.store.latest().restored() };
+        let mut epoch = BrokerEpoch {
+            connection: self.connection_number(),
+            written_back_at_ms: self.store.latest().written_back_at_ms(),
+        };
         if deliveries.needs_stores(epoch, now) {
-            prepare_service(connections, self.settings.replicas).await?;
+            create_missing_stores(connections, self.settings.replicas).await?;
         }
 
         // Loading writes the copy back if the broker has lost the state, which changes the epoch.
         let snapshot = self.store.load().await?;
-        epoch.restored = snapshot.restored();
+        epoch.written_back_at_ms = snapshot.written_back_at_ms();
 
         // Declared entries without a state are in the format of an earlier release.
-        let may_be_old = !snapshot.exists() && deliveries.needs_stores(epoch, now);
-        if may_be_old && !read_entries(&connections.state, DECLARED, "*.*").await?.is_empty() {
+        let may_have_old_format = !snapshot.exists() && deliveries.needs_stores(epoch, now);
+        if may_have_old_format && !read_entries(&connections.state, DECLARED, "*.*").await?.is_empty() {
             return Err(MeshError::NotConverted);
         }
 
@@ -153,14 +157,14 @@ impl Service {
             let has_new_bucket = restore_copies(&connections.mesh, &self.store).await?;
             if has_new_bucket {
                 // The stream that machines read must copy the new bucket too.
-                prepare_service(connections, self.settings.replicas).await?;
+                create_missing_stores(connections, self.settings.replicas).await?;
             }
             copy_archives(&connections.mesh, &self.store).await;
         }
 
         // Without the members, it isn't known which machines were removed.
-        let mut has_members = self.has_members.subscribe();
-        if tokio::time::timeout(MEMBERS_TIMEOUT, has_members.wait_for(|has| *has)).await.is_err() {
+        let mut are_members_synced = self.are_members_synced.subscribe();
+        if tokio::time::timeout(MEMBERS_TIMEOUT, are_members_synced.wait_for(|has| *has)).await.is_err() {
             return Err(MeshError::NoAnswer("reading the members".to_owned()));
         }
 
@@ -186,11 +190,13 @@ impl Service {
         name: &str,
         delivery: &Delivery,
         compared: Option<&ComparedModule>,
-    ) -> Result<Scope, BrokerError> {
-        let all = Scope::default();
+    ) -> Result<EntryScope, BrokerError> {
+        let all = EntryScope::default();
         let Delivery::ChangesSince(since) = delivery else { return Ok(all) };
         let declared = compared.and_then(|module| module.changes(snapshot, name));
-        let Some(mut machines) = declared.filter(|machines| machines.len() <= FEW) else { return Ok(all) };
+        let Some(mut machines) = declared.filter(|machines| machines.len() <= MAX_READ_SINGLY) else {
+            return Ok(all);
+        };
 
         let Some(written) = written_since(&self.connections.mesh, name, since).await? else { return Ok(all) };
         for (node, setting) in written {
@@ -201,10 +207,10 @@ impl Service {
         if !machines.is_empty() && snapshot.rollouts(name).active().is_some() {
             return Ok(all);
         }
-        Ok(Scope { only: Some(machines), is_forced: false })
+        Ok(EntryScope { only: Some(machines), is_forced: false })
     }
 
-    async fn deliver_module(&self, name: &str, scope: &Scope) -> Result<DeliveryResult, MeshError> {
+    async fn deliver_module(&self, name: &str, scope: &EntryScope) -> Result<DeliveryResult, MeshError> {
         if scope.only.as_ref().is_some_and(BTreeMap::is_empty) {
             return Ok(DeliveryResult::Unchanged);
         }
@@ -258,7 +264,7 @@ async fn written_since(
                 Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => break,
                 Err(error) => return Err(BrokerError::no_answer(format!("reading {bucket}"), &error)),
             };
-            if count == FEW || entry.headers.get(MARK).is_none() {
+            if count == MAX_READ_SINGLY || entry.headers.get(MARK).is_none() {
                 return Ok(None);
             }
 

@@ -1,5 +1,5 @@
-//! Looks at all machines again and again, and records what a restore has lost. The leader also records when they
-//! were seen, helps those that have missed a change, and forgets ephemeral ones that stay away.
+//! Polls all machines continuously, and records what a restore has lost. The leader also records when they
+//! were seen, resends what they have missed, and forgets ephemeral machines that stay away.
 //!
 //! The pause between two status polls grows with the number of machines. While a removed machine answers, the
 //! leader keeps making the brokers check their connections.
@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use super::policy::Repairs;
 use super::{FailureLog, Service};
 use crate::broker::entries::{EntryWrite, load};
-use crate::control::members::{delete_records, erase, member_key};
+use crate::control::members::{delete_records, member_key, purge_member_entry};
 use crate::control::rollout::ask_health;
-use crate::control::state::{Scope, Snapshot, deliver};
+use crate::control::state::{EntryScope, Snapshot, deliver};
 use crate::control::status_poll::{
     MachineReplies, MemberState, MeshStatus, Repair, RestoreLosses, last_seen, online, save_last_seen,
 };
@@ -30,8 +30,7 @@ use crate::logged::OrLog as _;
 /// The pause between two status polls is this, plus `PER_MACHINE` for each machine.
 const PAUSE: Duration = Duration::from_secs(2);
 const PER_MACHINE: Duration = Duration::from_millis(5);
-/// Number of machines that are asked at once to fetch a secret.
-const AT_ONCE: usize = 16;
+const CONCURRENT_ANNOUNCEMENTS: usize = 16;
 /// How often the brokers are made to check their connections while a removed machine has one.
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
@@ -52,7 +51,7 @@ impl Service {
         let mut losses = RestoreLosses::default();
         let mut failures = FailureLog::default();
         let mut recording_failures = FailureLog::default();
-        let _ = self.has_members.subscribe().wait_for(|has| *has).await;
+        let _ = self.are_members_synced.subscribe().wait_for(|has| *has).await;
 
         loop {
             let epoch = self.restore_epoch();
@@ -77,7 +76,9 @@ impl Service {
 
             let is_leader = *self.is_leader.borrow();
             let result = match status_poll {
-                Ok(status) if is_leader => self.look_after(&self.store.latest(), &status, &mut memory).await,
+                Ok(status) if is_leader => {
+                    self.run_leader_duties(&self.store.latest(), &status, &mut memory).await
+                }
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
             };
@@ -92,8 +93,7 @@ impl Service {
         member_cache.members.iter().map(|(node, member)| (node.clone(), MemberState::of(member))).collect()
     }
 
-    /// What the leader does after each status poll.
-    async fn look_after(
+    async fn run_leader_duties(
         &self,
         snapshot: &Snapshot,
         status: &MeshStatus,
@@ -122,7 +122,7 @@ impl Service {
         for node in std::mem::take(&mut memory.forgotten) {
             let has_joined_again = self.member_cache().members.contains_key(&node);
             if !has_joined_again {
-                erase(&self.connections.state, &member_key(&node)).await?;
+                purge_member_entry(&self.connections.state, &member_key(&node)).await?;
             }
         }
 
@@ -142,19 +142,19 @@ impl Service {
         forgotten: &BTreeSet<String>,
     ) -> Result<(), MeshError> {
         let state = &self.connections.state;
-        let mut seen = last_seen(state).await?;
+        let mut last_seen_at = last_seen(state).await?;
 
-        seen.retain(|node, _| {
+        last_seen_at.retain(|node, _| {
             let may_return = status.away.contains_key(node) && !forgotten.contains(node);
             status.views.contains_key(node) || may_return
         });
         for (node, view) in &status.views {
             if view.is_online {
-                seen.insert(node.clone(), status.at);
+                last_seen_at.insert(node.clone(), status.at);
             }
         }
 
-        save_last_seen(state, &seen).await
+        save_last_seen(state, &last_seen_at).await
     }
 
     /// Gives machines their entries and the vault's notifications again if they stay behind. A machine may
@@ -192,9 +192,10 @@ impl Service {
         for (name, values) in entries {
             let Some(module) = snapshot.modules.get(name) else { continue };
             // The entries may look right on the broker, so the write is forced.
-            let mut scope = Scope { is_forced: true, ..Scope::machines(module, values.keys().copied()) };
-            // The scope only has the declared values. The one that differs may no longer be among them, if
-            // the machine has missed its deletion, so it is added to have that repeated.
+            let mut scope =
+                EntryScope { is_forced: true, ..EntryScope::machines(module, values.keys().copied()) };
+            // The scope only has the declared values. If the machine has missed a deletion, the value that
+            // differs is not among them, so it is added to repeat the deletion.
             for (node, names) in scope.only.iter_mut().flatten() {
                 names.extend(values.get(node).cloned().flatten());
             }
@@ -205,7 +206,7 @@ impl Service {
         let announce = async |(node, request): (&String, HealthRequest)| {
             ask_health(&self.connections.mesh, node, &request).await.or_log("announce a secret again");
         };
-        stream::iter(requests).for_each_concurrent(AT_ONCE, announce).await;
+        stream::iter(requests).for_each_concurrent(CONCURRENT_ANNOUNCEMENTS, announce).await;
         Ok(())
     }
 
@@ -213,9 +214,9 @@ impl Service {
     fn needs_vault(&self) -> bool {
         let snapshot = self.store.latest();
         let mut need = self.vault_need.lock();
-        if need.changed != snapshot.changed() {
+        if need.state_changed_at_ms != snapshot.changed_at_ms() {
             need.is_needed = snapshot.needs_vault();
-            need.changed = snapshot.changed();
+            need.state_changed_at_ms = snapshot.changed_at_ms();
         }
         need.is_needed
     }

@@ -34,15 +34,14 @@ impl Snapshot {
 
         match rollouts.active() {
             // Machines that the rollout hasn't reached still need the old batch. When it is finishing, the
-            // new values replace the old ones, which the vault must then no longer pass off as the old batch.
+            // new values replace the old ones, so the vault must stop answering for the old batch.
             Some(rollout) if batch(Side::Before) != batch(Side::Target) => ActiveBatches {
                 before: batch(Side::Before),
                 target: batch(Side::Target),
                 is_finishing: rollout.state == ModuleRolloutState::Finishing,
             },
             _ => {
-                // This is the new revision's batch, or the old one's after a rollback.
-                let declared = batch(rollouts.side());
+                let declared = batch(rollouts.declared_side());
                 ActiveBatches { before: declared, target: declared, is_finishing: false }
             }
         }
@@ -50,7 +49,7 @@ impl Snapshot {
 
     fn history(&self, module: &str) -> ModuleHistory {
         let Some(revisions) = self.modules.get(module) else { return ModuleHistory::default() };
-        let side = self.rollouts(module).side();
+        let side = self.rollouts(module).declared_side();
         let active = self.active_batches(module);
 
         ModuleHistory {
@@ -118,7 +117,7 @@ pub(crate) async fn activate_batches(
     let mut vault = vault_batches(connections).await?;
 
     for _ in 0..TRIES {
-        // The state is read after the vault, so that an old one can't take back what a newer one has
+        // The state is read after the vault, so that an old state can't deactivate what a newer one has
         // activated.
         let requests = store.load().await?.activations(&vault);
         if requests.is_empty() {

@@ -31,9 +31,9 @@ impl ComparedModule {
             return Some(BTreeMap::new());
         }
 
-        let (_, rollout, restored) = &version;
-        let (_, earlier_rollout, earlier_restored) = &self.version;
-        if rollout != earlier_rollout || restored != earlier_restored {
+        let (_, rollout, written_back_at) = &version;
+        let (_, earlier_rollout, earlier_written_back_at) = &self.version;
+        if rollout != earlier_rollout || written_back_at != earlier_written_back_at {
             return None;
         }
 

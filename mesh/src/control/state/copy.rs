@@ -21,8 +21,8 @@ use crate::error::MeshError;
 use crate::format::{self, Version, check_readable};
 use crate::logged::OrLog as _;
 
-/// How long an unused file is kept, because another program may be about to use it.
-const GRACE: Duration = Duration::from_mins(1);
+/// Another program may be about to use the file.
+const KEEP_UNUSED_FOR: Duration = Duration::from_mins(1);
 
 /// The file with the version of the directory. A directory without it has format 3.
 const VERSION_FILE: &str = "format.json";
@@ -137,7 +137,7 @@ impl StateCopy {
         for entry in fs::read_dir(self.dir.join(directory)).into_iter().flatten().flatten() {
             let age =
                 entry.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
-            let is_old = age.is_some_and(|age| age > GRACE);
+            let is_old = age.is_some_and(|age| age > KEEP_UNUSED_FOR);
             if is_old && !is_used(&entry.file_name().to_string_lossy()) {
                 fs::remove_file(entry.path()).or_log("delete an unused copy");
             }

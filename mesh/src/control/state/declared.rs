@@ -41,8 +41,12 @@ impl ModuleSetting {
         self.config.as_deref().unwrap_or(PLAN)
     }
 
+    pub(crate) const fn is_plan(&self) -> bool {
+        self.config.is_none()
+    }
+
     pub(crate) const fn bucket(&self) -> &'static str {
-        if self.config.is_some() { key::CONFIG } else { key::ASSIGNMENTS }
+        if self.is_plan() { key::ASSIGNMENTS } else { key::CONFIG }
     }
 
     pub(crate) fn key(&self, target: &str) -> Result<String, FieldError> {

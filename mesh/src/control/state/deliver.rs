@@ -21,10 +21,9 @@ use crate::broker::entries::{BucketEntry, get_entry, read_entries};
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
 
-/// Number of concurrent reads and writes.
-const AT_ONCE: usize = 256;
+const CONCURRENT_REQUESTS: usize = 256;
 /// The entries of up to this many machines are read one by one.
-pub(crate) const FEW: usize = 64;
+pub(crate) const MAX_READ_SINGLY: usize = 64;
 /// Number of machines whose entries are written together. None of them waits long for the rest of its
 /// revision.
 const MACHINES_AT_ONCE: usize = 512;
@@ -38,7 +37,7 @@ pub(crate) enum Side {
     Before,
     Target,
     /// The old one, in a rollback.
-    Undo,
+    Rollback,
 }
 
 /// What [`write_differences`] does for a machine.
@@ -53,7 +52,7 @@ pub(crate) enum MachineDelivery {
 
 /// The entries of a module to look at.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Scope {
+pub(crate) struct EntryScope {
     /// Machines with their settings; `None` for all.
     pub only: Option<BTreeMap<String, BTreeSet<String>>>,
     /// Write them even if they look right, because machines may have seen newer ones before the broker was
@@ -61,9 +60,8 @@ pub(crate) struct Scope {
     pub is_forced: bool,
 }
 
-impl Scope {
-    /// The same machines with all their settings.
-    fn widened(&self, module: &ModuleRevisions) -> Self {
+impl EntryScope {
+    fn with_all_settings(&self, module: &ModuleRevisions) -> Self {
         let mut wide = self.clone();
         for (node, names) in wide.only.iter_mut().flatten() {
             names.extend(module.settings_of(node).into_iter().map(str::to_owned));
@@ -100,9 +98,9 @@ pub(crate) async fn removed_machines(state: &BrokerConnection) -> Result<BTreeSe
 pub(crate) async fn read_module(
     mesh: &BrokerConnection,
     module: &str,
-    scope: &Scope,
+    scope: &EntryScope,
 ) -> Result<Entries, MeshError> {
-    let few = scope.only.as_ref().filter(|only| only.len() <= FEW);
+    let few = scope.only.as_ref().filter(|only| only.len() <= MAX_READ_SINGLY);
     let rows = if let Some(only) = few {
         read_one_by_one(mesh, module, only).await?
     } else {
@@ -137,7 +135,7 @@ async fn read_one_by_one(
         names.map(move |name| (node, ModuleSetting::new(module, name)))
     });
 
-    let rows: Vec<_> = stream::iter(all).map(get).buffer_unordered(AT_ONCE).try_collect().await?;
+    let rows: Vec<_> = stream::iter(all).map(get).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
     Ok(rows.into_iter().flatten().collect())
 }
 
@@ -147,14 +145,14 @@ pub(crate) async fn deliver(
     connections: &Connections,
     store: &StateStore,
     module: &str,
-    scope: &Scope,
+    scope: &EntryScope,
 ) -> Result<BTreeSet<String>, MeshError> {
     let mut written = BTreeSet::new();
 
     for _ in 0..TRIES {
         // A machine's manifest lists all its settings, so all are read even if only some are to be written.
         let known = store.latest().modules.get(module).cloned().unwrap_or_default();
-        let found = read_module(&connections.mesh, module, &scope.widened(&known)).await?;
+        let found = read_module(&connections.mesh, module, &scope.with_all_settings(&known)).await?;
 
         let snapshot = store.load().await?;
         let removed = removed_machines(&connections.state).await?;
@@ -169,13 +167,11 @@ pub(crate) async fn deliver(
 
         let state = rollouts.last.map_or(ModuleRolloutState::Done, |last| last.state);
         let delivery = |node: &str| {
-            // A machine whose turn is under way is left to the rollout's worker, because only that also
-            // switches its secrets.
             let is_left_to_worker = progress.has_turn(state, node) && !scope.is_forced;
             if removed.contains(node) || is_left_to_worker {
                 return MachineDelivery::Skip;
             }
-            progress.side(state, node).map_or(MachineDelivery::KeepReplacedTarget, MachineDelivery::Give)
+            progress.side_of(state, node).map_or(MachineDelivery::KeepReplacedTarget, MachineDelivery::Give)
         };
 
         let mesh = &connections.mesh;
@@ -198,7 +194,7 @@ pub(crate) async fn write_differences(
     snapshot: &Snapshot,
     pin: PublicNkey,
     module: &str,
-    scope: &Scope,
+    scope: &EntryScope,
     found: &Entries,
     delivery: impl Fn(&str) -> MachineDelivery,
 ) -> Result<BTreeSet<String>, MeshError> {
@@ -212,10 +208,10 @@ pub(crate) async fn write_differences(
         marked.map(|((node, _), _)| node).chain(revisions.machines()).collect()
     };
 
-    // The mark is the time at which the state was last restored, so after a restore all entries are written
-    // again.
-    let mark = Some(snapshot.restored());
-    let undoes_secrets = snapshot.rollouts(module).undoes_secrets();
+    // The mark changes with each write-back of the state, so that all entries are written again after a
+    // restore.
+    let mark = Some(snapshot.written_back_at_ms());
+    let rolls_back_secrets = snapshot.rollouts(module).rolls_back_secrets();
     let changes = &snapshot.changes_of(module);
     let mut written = BTreeSet::new();
     let mut conflict = Ok(());
@@ -230,7 +226,7 @@ pub(crate) async fn write_differences(
                 MachineDelivery::KeepReplacedTarget => None,
                 MachineDelivery::Give(side) => Some(side),
             };
-            let own = MachineEntries {
+            let machine_writes = MachineEntries {
                 node,
                 module,
                 revisions,
@@ -238,16 +234,16 @@ pub(crate) async fn write_differences(
                 found,
                 scope,
                 side,
-                undoes_secrets,
+                rolls_back_secrets,
                 mark,
                 pin,
             }
             .writes()?;
 
-            if own.iter().any(|write| write.setting != MANIFEST) {
+            if machine_writes.iter().any(|write| write.setting != MANIFEST) {
                 written.insert((*node).clone());
             }
-            writes.extend(own);
+            writes.extend(machine_writes);
         }
 
         match write_in_rounds(mesh, &writes).await {
@@ -268,7 +264,7 @@ async fn write_in_rounds(mesh: &BrokerConnection, writes: &[PendingWrite]) -> Re
         let due = writes.iter().filter(|write| write.round() == round);
         let mut results = stream::iter(due)
             .map(|write| write.entry.write(mesh, Some(write.last)))
-            .buffer_unordered(AT_ONCE);
+            .buffer_unordered(CONCURRENT_REQUESTS);
 
         // The others go on after a conflict, so that two writers don't keep stopping each other.
         let mut conflict = Ok(());

@@ -21,11 +21,11 @@ pub(super) fn linked_group<'a>(
         |name: &str| all.get_key_value(name).and_then(|(name, one)| Some((name, one.last.as_ref()?)));
 
     let mut group = BTreeMap::new();
-    let mut open = Vec::from_iter(last_of(module));
-    while let Some((name, rollout)) = open.pop() {
+    let mut to_visit = Vec::from_iter(last_of(module));
+    while let Some((name, rollout)) = to_visit.pop() {
         if group.insert(name, rollout).is_none() {
-            let others = rollout.linked.iter().filter_map(|other| last_of(other));
-            open.extend(others.filter(|(_, other)| other.linked.contains(name)));
+            let neighbors = rollout.linked.iter().filter_map(|other| last_of(other));
+            to_visit.extend(neighbors.filter(|(_, other)| other.linked.contains(name)));
         }
     }
     group
@@ -58,22 +58,23 @@ impl ModuleRollout {
 pub(super) fn align_linked(all: &mut BTreeMap<String, ModuleRollouts>, has_base: impl Fn(&str) -> bool) {
     let is_linked =
         |rollouts: &ModuleRollouts| rollouts.last.as_ref().is_some_and(|last| !last.linked.is_empty());
-    let mut open: BTreeSet<_> =
+    let mut to_visit: BTreeSet<_> =
         all.iter().filter(|(_, one)| is_linked(one)).map(|(name, _)| name.clone()).collect();
 
-    while let Some(module) = open.pop_first() {
+    while let Some(module) = to_visit.pop_first() {
         let group = linked_group(all, &module);
-        let failed = group.iter().find(|(_, one)| one.state.is_undone()).map(|(name, _)| (*name).clone());
+        let failed = group.iter().find(|(_, one)| one.state.is_rollback()).map(|(name, _)| (*name).clone());
         let has_passed = !group.values().any(|one| one.holds_back_linked());
 
         for name in group.into_keys().cloned().collect::<Vec<_>>() {
-            open.remove(&name);
+            to_visit.remove(&name);
             let Some(rollouts) = all.get_mut(&name) else { continue };
             let Some(last) = &mut rollouts.last else { continue };
 
             if let Some(failed) = &failed {
                 if last.can_roll_back(has_base(&name)) {
-                    // Its own revision is not to blame, so `apply` accepts it again with a correction of the other.
+                    // Its own revision is not to blame, so `apply` accepts it again once the other module is
+                    // corrected.
                     rollouts.roll_back(format!("the linked rollout of {failed} was rolled back"), None);
                 }
             } else if has_passed && last.awaits_linked() {

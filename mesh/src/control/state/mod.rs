@@ -1,4 +1,4 @@
-//! The truth about a mesh with its own broker: what operators have declared, and the rollouts.
+//! The declared state of a mesh with its own broker, and its rollouts.
 //!
 //! It is one record on the broker, the [`Head`], which is changed by compare-and-swap. The head contains the
 //! signed [`Declaration`], which names its large parts by their digests: the groups, and the
@@ -29,12 +29,13 @@ pub(crate) use compared::ComparedModule;
 pub(crate) use copy::StateCopy;
 pub(crate) use declared::{ALL, DeclaredState, Groups, MachineGroup, ModuleSetting};
 pub(crate) use deliver::{
-    FEW, MachineDelivery, Scope, Side, deliver, read_module, removed_key, removed_machines, setting_of_key,
-    write_differences,
+    EntryScope, MAX_READ_SINGLY, MachineDelivery, Side, deliver, read_module, removed_key, removed_machines,
+    setting_of_key, write_differences,
 };
 pub(crate) use progress::{
     Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,
 };
+use quartermaster_common::clock::now;
 use quartermaster_mesh_proto::rollout::SignedText;
 pub(crate) use revision::{
     ANY_NODE, Inputs, ModuleRevisions, PLAN, Revision, Values, has_no_plan, read_plan, with_node,
@@ -44,6 +45,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) use store::{ModuleVersion, Snapshot, StateStore};
 pub(crate) use transitions::sign_transitions;
 pub(crate) use view::RolloutView;
+
+pub(crate) fn now_ms() -> u64 {
+    u64::try_from(now().nanos() / 1_000_000).unwrap_or_default()
+}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {

@@ -14,7 +14,6 @@ use super::{ModuleRevisions, PartName};
 use crate::broker::entries::pack;
 use crate::error::MeshError;
 
-/// A part of the declaration.
 #[derive(Debug, Default)]
 pub(crate) struct Part<T> {
     pub(super) name: Option<PartName>,
@@ -23,7 +22,7 @@ pub(crate) struct Part<T> {
     /// the old one, false for the new one.
     pub(super) settled: Option<bool>,
     pub(super) value: T,
-    /// What follows from a module's plans, once somebody has asked.
+    /// Computed on first use.
     unreadable_plans: OnceLock<BTreeMap<TextId, FieldError>>,
 }
 

@@ -32,7 +32,7 @@ named_enum! {
         Unchecked = "unchecked",
         /// A rollback has given it the old revision again.
         Restored = "restored",
-        /// Only shown. It is stored as `Restored` with [`MachineProgress::unconfirmed`].
+        /// Only for display. It is stored as `Restored` with [`MachineProgress::unconfirmed`].
         Unconfirmed = "unconfirmed",
     }
 }
@@ -99,8 +99,7 @@ impl MachineProgress {
         matches!(self.state, Changing | Failed | Healthy | Unchecked)
     }
 
-    /// Whether a rollback has something to do for it.
-    pub(crate) const fn is_changed(&self) -> bool {
+    pub(crate) const fn needs_rollback(&self) -> bool {
         self.has_target() || self.carried.is_some()
     }
 
@@ -150,7 +149,6 @@ pub(crate) struct Progress<Machine = MachineProgress> {
 pub(crate) type ProgressUpdate = Progress<Option<MachineProgress>>;
 
 impl<Machine> Progress<Machine> {
-    /// The same progress with other machines.
     fn with<Other>(&self, machines: BTreeMap<String, Other>) -> Progress<Other> {
         Progress {
             rollout: self.rollout.clone(),
@@ -218,12 +216,12 @@ impl Progress {
     /// Adds the machines that need a turn. Others stay only if the rollout has touched them, and they have
     /// the module in both revisions.
     fn update_machines(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
-        let staged = module.staged(&rollout.secrets);
+        let staged = module.machines_needing_turn(&rollout.secrets);
         let before = module.revision(Side::Before);
         let is_in_both = |node: &str| module.target.plan_of(node).is_some() && before.plan_of(node).is_some();
 
         self.machines.retain(|node, machine| {
-            let is_touched = machine.is_changed() || machine.state == MachineState::Restored;
+            let is_touched = machine.needs_rollback() || machine.state == MachineState::Restored;
             staged.contains(node) || (is_touched && is_in_both(node))
         });
         for node in staged {
@@ -234,24 +232,23 @@ impl Progress {
         }
     }
 
-    /// The revision that a machine should have now: `Before` and `Undo` are both the old one, before its turn
-    /// and in a rollback. `None` while it keeps a replaced target.
-    pub(crate) fn side(&self, state: ModuleRolloutState, node: &str) -> Option<Side> {
+    /// The revision that a machine should have now. `None` while it keeps a replaced target.
+    pub(crate) fn side_of(&self, state: ModuleRolloutState, node: &str) -> Option<Side> {
         use ModuleRolloutState::{RolledBack, RollingBack, Running};
 
         match (state.phase(), self.machines.get(node)) {
-            (RollingBack, Some(machine)) if machine.is_restoring => Some(Side::Undo),
+            (RollingBack, Some(machine)) if machine.is_restoring => Some(Side::Rollback),
             (Running | RollingBack, Some(machine)) if machine.has_target() => Some(Side::Target),
             (Running | RollingBack, Some(machine)) if machine.carried.is_some() => None,
             (Running, Some(_)) => Some(Side::Before),
-            (RollingBack | RolledBack, _) => Some(Side::Undo),
+            (RollingBack | RolledBack, _) => Some(Side::Rollback),
             // The rollout has passed, or the machine needs no turn in it.
             _ => Some(Side::Target),
         }
     }
 
-    /// Whether the rollout is moving this machine from one revision to the other. For `phase`, a paused
-    /// rollout counts as running.
+    /// Whether the rollout is moving this machine from one revision to the other. A paused rollout counts as
+    /// running.
     pub(crate) fn has_turn(&self, state: ModuleRolloutState, node: &str) -> bool {
         let is_moving =
             matches!(state.phase(), ModuleRolloutState::Running | ModuleRolloutState::RollingBack);

@@ -1,14 +1,10 @@
 //! The revisions of a module: what is declared for it, and what that means for each machine.
 //!
-//! A module has a target revision and, with a rollout, the base that machines come from. `Side::Before` and
-//! `Side::Undo` both mean the base: before a machine's turn, and in a rollback. A new change can replace the
-//! target of a rollout that is under way.
+//! A module has a target revision and, with a rollout, the base that machines come from. A new change can
+//! replace the target of a rollout that is under way.
 //!
-//! Each text is stored once, and named by a [`TextId`]. Assignments are signed ahead for every machine, so
-//! that `serve` can deliver them without the key.
-//!
-//! A machine only gets a staged secret in its turn. Its name is `own/MODULE/NAME`, followed by a machine or
-//! group if it isn't for all.
+//! Each text is stored once, and named by a [`TextId`]. Assignments are signed in advance for every machine,
+//! so that `serve` can deliver them without the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,9 +24,9 @@ use crate::signer::SigningNkey;
 pub(crate) const PLAN: &str = "";
 /// The machine in a declared assignment, so that equal plans have the same text.
 pub(crate) const ANY_NODE: &str = "_";
-/// How long the signature of a removal is kept, in milliseconds, the unit of serial numbers. With it, the
-/// removal can be written again if a restored backup brings the assignment back.
-const KEEP_REMOVALS: u64 = 90 * 86_400_000;
+/// With the signature of a removal, the removal can be written again if a restored backup brings the
+/// assignment back.
+const KEEP_REMOVALS_MS: u64 = 90 * 86_400_000;
 /// Number of a module's latest changes that are remembered. Each manifest lists them.
 const MAX_CHANGES: usize = 8;
 
@@ -57,8 +53,8 @@ impl Revision {
 
     /// The inputs of the machines, without repeating those that they share in memory.
     fn distinct_inputs(&self) -> impl Iterator<Item = &Inputs> {
-        let mut seen = BTreeSet::new();
-        self.machines.values().filter(move |inputs| seen.insert(Arc::as_ptr(inputs))).map(Arc::as_ref)
+        let mut visited = BTreeSet::new();
+        self.machines.values().filter(move |inputs| visited.insert(Arc::as_ptr(inputs))).map(Arc::as_ref)
     }
 
     /// The plans that machines have, perhaps with repetitions.
@@ -147,8 +143,8 @@ impl ModuleRevisions {
 
     /// Records which secrets the latest batches have set. `secrets` may have those of other modules.
     pub(crate) fn add_secrets(&mut self, secrets: &BTreeMap<String, BatchId>) {
-        let own = secrets.iter().filter(|(_, batch)| self.batches.contains(batch));
-        self.secret_batches.extend(own.map(|(name, batch)| (name.clone(), *batch)));
+        let of_module = secrets.iter().filter(|(_, batch)| self.batches.contains(batch));
+        self.secret_batches.extend(of_module.map(|(name, batch)| (name.clone(), *batch)));
         self.secret_batches.retain(|_, batch| self.batches.contains(batch));
     }
 
@@ -200,7 +196,7 @@ impl ModuleRevisions {
         let Signatures { serial, target, before, undo, .. } = self.signatures.get(node)?;
         Some(match (side, before, undo) {
             (Side::Before, Some(before), _) => (before, *serial),
-            (Side::Undo, _, Some(undo)) => (undo, serial + 2),
+            (Side::Rollback, _, Some(undo)) => (undo, serial + 2),
             _ => (target, serial + 1),
         })
     }
@@ -254,7 +250,7 @@ impl ModuleRevisions {
     }
 
     /// The machines that must wait for their turn to get the target and these secrets.
-    pub(crate) fn staged(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
+    pub(crate) fn machines_needing_turn(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
         let plans = self.plans();
         let base = self.revision(Side::Before);
         let groups_in = |id: &TextId| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
@@ -262,8 +258,8 @@ impl ModuleRevisions {
 
         let gets_secret = |node: &str, id: TextId| {
             let groups = groups.get(&id).map_or(&[][..], Vec::as_slice);
-            let mut own = secrets.iter().filter(|secret| secret.is_for(node, groups));
-            plans.get(&id).is_some_and(|plan| own.any(|secret| secret.is_in(plan)))
+            let mut machine_secrets = secrets.iter().filter(|secret| secret.is_for(node, groups));
+            plans.get(&id).is_some_and(|plan| machine_secrets.any(|secret| secret.is_in(plan)))
         };
         let is_changed = |node: &&String| {
             base.machines.get(*node) != self.target.machines.get(*node)
@@ -288,12 +284,12 @@ impl ModuleRevisions {
             .into_iter()
             .filter(|id| !plans.contains_key(id) && !has_no_plan(self.text(*id)))
             .collect();
-        let unknown = self.target.machines.iter().filter(|(node, inputs)| {
+        let with_unreadable_plan = self.target.machines.iter().filter(|(node, inputs)| {
             let Some((old, new)) = base.plan_of(node).zip(inputs.get(PLAN)) else { return false };
             let is_unreadable = unreadable.contains(&old) || unreadable.contains(new);
             is_unreadable && (!secrets.is_empty() || base.machines.get(*node) != Some(*inputs))
         });
-        with_policy.chain(contributors.chain(unknown).map(|(node, _)| node)).cloned().collect()
+        with_policy.chain(contributors.chain(with_unreadable_plan).map(|(node, _)| node)).cloned().collect()
     }
 
     /// Keeps only the revision that machines have ended up with.
@@ -342,7 +338,7 @@ impl ModuleRevisions {
             let known = self.signatures.get(&node);
             let lacks_signature = is_assigned && known.is_none();
             let is_expired_removal =
-                !is_assigned && known.is_some_and(|known| known.serial + KEEP_REMOVALS < serial);
+                !is_assigned && known.is_some_and(|known| known.serial + KEEP_REMOVALS_MS < serial);
 
             if is_changed || lacks_signature {
                 self.sign_assignment(module, node, signer, serial);
@@ -373,7 +369,7 @@ impl ModuleRevisions {
             serial,
             target: sign(Side::Target, serial + 1),
             before: has_two_plans.then(|| sign(Side::Before, serial)),
-            undo: has_two_plans.then(|| sign(Side::Undo, serial + 2)),
+            undo: has_two_plans.then(|| sign(Side::Rollback, serial + 2)),
             transitions: SignedTransitions::default(),
         };
         self.signatures.insert(node, signatures);

@@ -42,7 +42,7 @@ impl ModuleRolloutState {
     }
 
     /// Whether the old revision is the declared one again.
-    pub(crate) const fn is_undone(self) -> bool {
+    pub(crate) const fn is_rollback(self) -> bool {
         matches!(self, Self::RollingBack | Self::RolledBack)
     }
 
@@ -126,15 +126,19 @@ impl ModuleRollouts {
         self.last.as_ref().filter(|last| last.state.is_active())
     }
 
-    /// The revision that counts as declared: the new one, `Target`, or after a rollback the old one, `Undo`.
-    pub(crate) fn side(&self) -> Side {
-        if self.last.as_ref().is_some_and(|last| last.state.is_undone()) { Side::Undo } else { Side::Target }
+    /// The new revision, or the old one after a rollback.
+    pub(crate) fn declared_side(&self) -> Side {
+        if self.last.as_ref().is_some_and(|last| last.state.is_rollback()) {
+            Side::Rollback
+        } else {
+            Side::Target
+        }
     }
 
     /// Whether the last change is the rollback of staged secrets.
-    pub(crate) fn undoes_secrets(&self) -> bool {
-        let undone = self.last.as_ref().filter(|last| last.state.is_undone() && !last.is_superseded);
-        undone.is_some_and(|last| !last.secrets.is_empty())
+    pub(crate) fn rolls_back_secrets(&self) -> bool {
+        let rolled_back = self.last.as_ref().filter(|last| last.state.is_rollback() && !last.is_superseded);
+        rolled_back.is_some_and(|last| !last.secrets.is_empty())
     }
 
     /// Starts a rollout. It replaces an active one, and keeps that one's secrets and links unless it is being
@@ -201,7 +205,7 @@ impl ModuleRollouts {
 
         // If both revisions have the same values, rejecting the target would reject the old one too.
         if let Some(module) = module
-            && module.target.values != module.revision(Side::Undo).values
+            && module.target.values != module.revision(Side::Rollback).values
         {
             self.rejected.insert(0, module.target.id());
         }

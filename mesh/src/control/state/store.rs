@@ -66,20 +66,20 @@ impl Snapshot {
         self.head.is_some()
     }
 
-    /// When the state was last changed, in Unix milliseconds.
-    pub(crate) fn changed(&self) -> u64 {
+    /// When the state was last changed.
+    pub(crate) fn changed_at_ms(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| head.changed)
     }
 
-    /// When the state was last written back into a broker that had lost it, in Unix milliseconds. A new value
-    /// causes all machines' entries to be written again.
-    pub(crate) fn restored(&self) -> u64 {
+    /// When the state was last written back into a broker that had lost it. A new value causes all machines'
+    /// entries to be written again.
+    pub(crate) fn written_back_at_ms(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| head.restored)
     }
 
     /// Whether it was written back from a copy since its last declaration.
     pub(crate) fn is_written_back(&self) -> bool {
-        self.restored() > self.declaration.serial
+        self.written_back_at_ms() > self.declaration.serial
     }
 
     pub(crate) fn rollouts(&self, module: &str) -> ModuleRollouts {
@@ -117,7 +117,11 @@ impl Snapshot {
     /// Changes whenever the entries of a module's machines may have to.
     pub(crate) fn version_of(&self, module: &str) -> ModuleVersion {
         let rollout = self.rollouts(module).last.map(|last| (last.id, last.state));
-        (self.declaration.modules.get(module).map(|name| name.sha256.clone()), rollout, self.restored())
+        (
+            self.declaration.modules.get(module).map(|name| name.sha256.clone()),
+            rollout,
+            self.written_back_at_ms(),
+        )
     }
 
     /// What is declared. A change that was rolled back no longer is.
@@ -125,7 +129,7 @@ impl Snapshot {
         let mut declared = DeclaredState { groups: self.groups.value.clone(), values: BTreeMap::new() };
 
         for (name, module) in &self.modules {
-            for (setting, values) in &module.revision(self.rollouts(name).side()).values {
+            for (setting, values) in &module.revision(self.rollouts(name).declared_side()).values {
                 // A rollback brings back the groups that were removed with its rollout.
                 for (target, group) in &module.former_groups {
                     if values.contains_key(target) {
@@ -157,7 +161,7 @@ impl Snapshot {
         self.modules.get(module).map_or(Ok(()), |part| part.check_readable(module))
     }
 
-    /// The same for all modules.
+    /// Fails if any module has such a plan.
     pub(crate) fn check_all_readable(&self) -> Result<(), MeshError> {
         self.modules.keys().try_for_each(|module| self.check_readable(module))
     }
@@ -273,17 +277,17 @@ impl StateStore {
         if let Some(known) = known
             && known.recency() > found_recency
         {
-            let kept = self.complete(known.head, known.declaration, revision, &latest).await?;
+            let from_copy = self.with_parts(known.head, known.declaration, revision, &latest).await?;
             if self.copy.is_read_only() {
-                return Ok(self.show_copy(kept, &latest));
+                return Ok(self.use_copy_without_write_back(from_copy, &latest));
             }
-            return self.write_back(kept).await;
+            return self.write_back(from_copy).await;
         }
 
         let Some(VerifiedHead { head, declaration }) = found? else {
             return Ok(Arc::new(Snapshot { revision, ..Snapshot::default() }));
         };
-        let snapshot = self.complete(head, declaration, revision, &latest).await?;
+        let snapshot = self.with_parts(head, declaration, revision, &latest).await?;
         Ok(self.remember(snapshot))
     }
 
@@ -295,9 +299,8 @@ impl StateStore {
         }
     }
 
-    /// Uses a state that the broker has lost, without writing it back.
-    fn show_copy(&self, mut kept: Snapshot, latest: &Snapshot) -> Arc<Snapshot> {
-        let has_warned = latest.exists() && latest.revision == kept.revision;
+    fn use_copy_without_write_back(&self, mut from_copy: Snapshot, latest: &Snapshot) -> Arc<Snapshot> {
+        let has_warned = latest.exists() && latest.revision == from_copy.revision;
         if !has_warned {
             tracing::warn!(
                 component = "mesh",
@@ -306,29 +309,28 @@ impl StateStore {
             );
         }
 
-        // This makes the state count as just restored, so that `export` waits for `serve`. The broker may
+        // This makes the state count as just written back, so that `export` waits for `serve`. The broker may
         // have lost the list of joined machines too, and `serve` has a copy of that.
-        if let Some(head) = &mut kept.head {
+        if let Some(head) = &mut from_copy.head {
             head.restored = serial_after(head.restored);
         }
-        self.remember(kept)
+        self.remember(from_copy)
     }
 
     /// Gives the broker a state that it has lost, with all its parts.
-    async fn write_back(&self, kept: Snapshot) -> Result<Arc<Snapshot>, MeshError> {
+    async fn write_back(&self, from_copy: Snapshot) -> Result<Arc<Snapshot>, MeshError> {
         tracing::warn!(
             component = "mesh",
             "the broker has lost the newest declared state; restoring it from the local copy"
         );
 
         // Its recency stays the same, so that a program with a newer copy still replaces it.
-        let restored = serial_after(kept.restored());
-        let on_broker = Snapshot { revision: kept.revision, ..Snapshot::default() };
-        self.write(&on_broker, kept, |head| head.restored = restored).await
+        let restored = serial_after(from_copy.written_back_at_ms());
+        let on_broker = Snapshot { revision: from_copy.revision, ..Snapshot::default() };
+        self.write(&on_broker, from_copy, |head| head.restored = restored).await
     }
 
-    /// Adds the parts to a head.
-    async fn complete(
+    async fn with_parts(
         &self,
         head: Head,
         declaration: Declaration,
@@ -435,8 +437,8 @@ impl StateStore {
     ) -> Result<Arc<Snapshot>, MeshError> {
         let Some(mut head) = after.head.take() else { return Err(MeshError::NotConverted) };
         change(&mut head);
-        // `change` may have settled a rollout, and the module's part in memory has to follow.
-        after = self.complete(head, after.declaration.clone(), 0, &after).await?;
+        // `change` may have settled a rollout, so the module's part in memory must be settled too.
+        after = self.with_parts(head, after.declaration.clone(), 0, &after).await?;
 
         for (name, bytes) in after.parts().filter(|(name, _)| !before.has_part(&name.sha256)) {
             for (number, chunk) in bytes.chunks(CHUNK).enumerate() {
@@ -505,10 +507,11 @@ impl StateStore {
         };
 
         let declaration = signer.sign_record(purpose::DECLARE, &after.declaration);
-        let changed = serial_after(before.changed());
+        let changed = serial_after(before.changed_at_ms());
         // A declaration that starts from nothing must not look like one that machines have seen. Read as a
         // time, the random number is in 1970, so the state doesn't count as written back.
-        let restored = if before.exists() { before.restored() } else { rand::random::<u32>().into() };
+        let restored =
+            if before.exists() { before.written_back_at_ms() } else { rand::random::<u32>().into() };
         after.head = Some(Head { declaration, changed, restored, rollouts });
 
         let written = self.write(before, after.clone(), |_| {}).await;

@@ -6,7 +6,7 @@
 //!
 //! Assignments arrive in any order, so without this a moving file could be deleted or refused in between.
 //! Each is signed for up to three sides: the new revision (`Target`), and the old one before the machine's
-//! turn in a rollout (`Before`) and in a rollback (`Undo`).
+//! turn in a rollout (`Before`) and in a rollback (`Rollback`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,16 +66,16 @@ struct ModuleView<'a> {
 
 impl<'a> ModuleView<'a> {
     fn new(name: &'a str, before: &'a Snapshot, new: &'a ModuleRevisions, rollouts: &ModuleRollouts) -> Self {
-        let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).side()));
+        let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).declared_side()));
         let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
         let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
         let linked = rollouts.active().map_or_default(|active| active.linked.clone());
         let was_active = before.rollouts(name).active().is_some();
-        let side = rollouts.side();
+        let side = rollouts.declared_side();
         let mut view = Self { name, old, was_active, new, side, plans, all_paths: Paths::new(), linked };
 
-        let given = new.signatures.keys().flat_map(|node| view.given(node));
-        view.all_paths = view.plans.values().flatten().copied().chain(given).collect();
+        let paths_given_away = new.signatures.keys().flat_map(|node| view.paths_given_away(node));
+        view.all_paths = view.plans.values().flatten().copied().chain(paths_given_away).collect();
         view
     }
 
@@ -93,13 +93,13 @@ impl<'a> ModuleView<'a> {
     }
 
     /// The paths that an earlier change gave to other modules, which may not have arrived yet.
-    fn given(&self, node: &str) -> Paths {
+    fn paths_given_away(&self, node: &str) -> Paths {
         self.old_transition(node).gives.into_iter().filter_map(|handover| handover.paths).flatten().collect()
     }
 
     /// The paths that a machine may have from this module.
-    fn held(&self, node: &str) -> Paths {
-        let mut paths = self.given(node);
+    fn possible_paths(&self, node: &str) -> Paths {
+        let mut paths = self.paths_given_away(node);
         for revisions in self.old.map(|(old, _)| old).into_iter().chain([self.new]) {
             for side in [Side::Before, Side::Target] {
                 paths.extend(self.paths_in(revisions, side, node).into_iter().flatten());
@@ -108,9 +108,8 @@ impl<'a> ModuleView<'a> {
         paths
     }
 
-    /// Why the assignment changes, and what that means for the files that leave it. `asked` is what the operator
-    /// has chosen for them.
-    fn reason(&self, side: Side, node: &str, asked: Option<ChangeCause>) -> Transition {
+    /// Why the assignment changes, and what that means for the files that leave it.
+    fn reason(&self, side: Side, node: &str, removal_choice: Option<ChangeCause>) -> Transition {
         let old = self.old_transition(node);
         let old_plan = self.old.and_then(|(old, side)| old.revision(side).plan_of(node));
         let old_paths = old_plan.and_then(|id| self.plans.get(&id));
@@ -119,38 +118,44 @@ impl<'a> ModuleView<'a> {
         let mut reason =
             Transition { has_dropped_files: old.has_dropped_files || drops_files, ..Transition::default() };
 
-        if side == Side::Undo {
+        if side == Side::Rollback {
             reason.cause = ChangeCause::Rollback;
-            reason.undone = self.undone(node);
+            reason.undone = self.paths_removed_by_rollback(node);
         } else if old_plan == self.new.revision(side).plan_of(node) {
             // It is only signed again, and the machine may not have it yet.
             reason.cause = old.cause;
             reason.undone.clone_from(&old.undone);
         }
-        if let Some(cause) = asked.filter(|_| side == Side::Target) {
+        if let Some(cause) = removal_choice.filter(|_| side == Side::Target) {
             reason.cause = cause;
         }
         reason.note_kept(&old, old_paths.unwrap_or(&Paths::new()), &self.paths(side, node));
         reason
     }
 
-    /// The paths that a rollback takes away: those that the target adds, or the targets that it has replaced.
-    fn undone(&self, node: &str) -> Option<Paths> {
+    /// The paths that the target adds, or that the targets which it has replaced have added.
+    fn paths_removed_by_rollback(&self, node: &str) -> Option<Paths> {
         let mut added = self.paths(Side::Target, node);
 
         let replaced =
-            self.old.filter(|_| self.was_active).and_then(|(old, _)| old.transition(Side::Undo, node));
+            self.old.filter(|_| self.was_active).and_then(|(old, _)| old.transition(Side::Rollback, node));
         if let Some(earlier) = replaced.and_then(Transition::read)
             && earlier.cause == ChangeCause::Rollback
         {
             added.extend(earlier.undone?);
         }
-        Some(&added - &self.paths(Side::Undo, node))
+        Some(&added - &self.paths(Side::Rollback, node))
     }
 
-    /// Adds the paths that move between this module and the `others` on a machine.
-    fn transition(&self, side: Side, node: &str, mut transition: Transition, others: &[&Self]) -> Transition {
-        for other in others {
+    /// Adds the paths that move between this module and the `other_modules` on a machine.
+    fn transition(
+        &self,
+        side: Side,
+        node: &str,
+        mut transition: Transition,
+        other_modules: &[&Self],
+    ) -> Transition {
+        for other in other_modules {
             let Some((_, serial)) = other.new.signature(other.side, node) else { continue };
             // A handover lasts until the machine has the other module's assignment with this serial number.
             let handover = |paths: Paths, serial| {
@@ -164,22 +169,22 @@ impl<'a> ModuleView<'a> {
             let own_paths = self.paths(side, node);
             let other_paths = other.paths(other.side, node);
 
-            let dropped = &self.held(node) - &own_paths;
+            let dropped = &self.possible_paths(node) - &own_paths;
             // A module is removed at once, but a linked one that takes its place only arrives in the machine's
             // turn. All files stay until then, or the service would have those of neither.
             let is_replaced = side == Side::Target
                 && self.new.target.plan_of(node).is_none()
                 && self.linked.contains(other.name)
                 && other.new.is_newly_assigned(node);
-            let given = if is_replaced { dropped } else { &dropped & &other_paths };
-            transition.gives.extend(handover(given, serial));
+            let paths_given_away = if is_replaced { dropped } else { &dropped & &other_paths };
+            transition.gives.extend(handover(paths_given_away, serial));
 
-            let released = &other.held(node) - &other_paths;
+            let released = &other.possible_paths(node) - &other_paths;
             transition.takes.extend(handover(&released & &own_paths, serial));
 
             // A rollback also takes back what the other module has already got. With `serial + 1`, that holds
             // until the other module's next change.
-            if side == Side::Undo {
+            if side == Side::Rollback {
                 let regained = &own_paths - &self.paths(Side::Target, node);
                 transition.takes.extend(handover(&regained & &other_paths, serial + 1));
             }
@@ -188,14 +193,14 @@ impl<'a> ModuleView<'a> {
     }
 }
 
-/// Adds the transitions to the assignments in `changed` that were just signed with `serial`. `asked` gives
-/// the operator's choice for the files that leave a module on a machine.
+/// Adds the transitions to the assignments in `changed` that were just signed with `serial`. `removal_choice`
+/// takes a module and a machine.
 pub(crate) fn sign_transitions(
     before: &Snapshot,
     changed: &mut BTreeMap<String, (ModuleRevisions, ModuleRollouts)>,
     signer: &SigningNkey,
     serial: u64,
-    asked: impl Fn(&str, &str) -> Option<ChangeCause>,
+    removal_choice: impl Fn(&str, &str) -> Option<ChangeCause>,
 ) {
     if changed.values().all(|(module, _)| module.signed_with(serial).next().is_none()) {
         return;
@@ -212,19 +217,19 @@ pub(crate) fn sign_transitions(
 
     let mut found = Vec::new();
     for view in &views {
-        let others = views.iter().filter(|other| other.name != view.name);
+        let other_modules = views.iter().filter(|other| other.name != view.name);
         let is_related = |other: &&ModuleView<'_>| {
             view.linked.contains(other.name) || !other.all_paths.is_disjoint(&view.all_paths)
         };
-        let others: Vec<_> = others.filter(is_related).collect();
+        let other_modules: Vec<_> = other_modules.filter(is_related).collect();
 
         for (node, side) in view.new.signed_with(serial) {
-            let reason = view.reason(side, node, asked(view.name, node));
+            let reason = view.reason(side, node, removal_choice(view.name, node));
             found.push(UnsignedTransition {
                 module: view.name.to_owned(),
                 node: node.clone(),
                 side,
-                transition: view.transition(side, node, reason, &others),
+                transition: view.transition(side, node, reason, &other_modules),
             });
         }
     }
@@ -243,7 +248,7 @@ impl ModuleRevisions {
         let signatures = self.signatures.get(node)?;
         match side {
             Side::Before if signatures.before.is_some() => signatures.transitions.before.as_deref(),
-            Side::Undo if signatures.undo.is_some() => signatures.transitions.undo.as_deref(),
+            Side::Rollback if signatures.undo.is_some() => signatures.transitions.undo.as_deref(),
             _ => signatures.transitions.target.as_deref(),
         }
     }
@@ -254,7 +259,7 @@ impl ModuleRevisions {
     }
 
     /// Whether files have left the module on a machine, which has not been given this `choice` for them.
-    pub(crate) fn lacks_choice(&self, node: &str, choice: ChangeCause) -> bool {
+    pub(crate) fn lacks_removal_choice(&self, node: &str, choice: ChangeCause) -> bool {
         let is_assigned =
             [Side::Before, Side::Target].iter().any(|side| self.revision(*side).plan_of(node).is_some());
         let is_removed = self.signatures.contains_key(node) && !is_assigned;
@@ -268,7 +273,7 @@ impl ModuleRevisions {
         let signed = self.signatures.iter().filter(move |(_, signatures)| signatures.serial == serial);
         signed.flat_map(|(node, signatures)| {
             let before = signatures.before.is_some().then_some(Side::Before);
-            let undo = signatures.undo.is_some().then_some(Side::Undo);
+            let undo = signatures.undo.is_some().then_some(Side::Rollback);
             [before, Some(Side::Target), undo].into_iter().flatten().map(move |side| (node, side))
         })
     }
@@ -296,7 +301,7 @@ impl ModuleRevisions {
         match side {
             Side::Before => signatures.transitions.before = header,
             Side::Target => signatures.transitions.target = header,
-            Side::Undo => signatures.transitions.undo = header,
+            Side::Rollback => signatures.transitions.undo = header,
         }
     }
 }

@@ -56,7 +56,7 @@ fn stalled_since(snapshot: &Snapshot, state: ModuleRolloutState, progress: &Prog
     let since = match progress.moved {
         Some(moved) if moved.state == state => moved.at,
         // `serve` hasn't worked on it in this state, so the time counts from the mesh's last change.
-        _ => i64::try_from(snapshot.changed() / 1_000).ok()?,
+        _ => i64::try_from(snapshot.changed_at_ms() / 1_000).ok()?,
     };
 
     let limit = STALL_SECONDS + i64::try_from(progress.machines.len() / MACHINES_PER_SECOND).ok()?;

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 use super::deliver::Entries;
-use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
+use super::{EntryScope, Inputs, ModuleRevisions, ModuleSetting, PLAN, Side};
 use crate::broker::entries::{BucketEntry, EntryWrite};
 use crate::error::MeshError;
 
@@ -51,14 +51,12 @@ pub(super) struct MachineEntries<'a> {
     pub changes: &'a [u64],
     /// The module's entries on the broker.
     pub found: &'a Entries,
-    /// The settings that the caller wants looked at. With `is_forced` they are written even if they look
-    /// right, because machines may have seen newer ones before the broker was restored.
-    pub scope: &'a Scope,
-    /// The revision that the machine gets: the new one (`Target`) or the old one. `None` while it keeps a
-    /// replaced target.
+    /// The settings to check.
+    pub scope: &'a EntryScope,
+    /// `None` while the machine keeps a replaced target.
     pub side: Option<Side>,
     /// Staged secrets are rolled back, which the revisions don't show.
-    pub undoes_secrets: bool,
+    pub rolls_back_secrets: bool,
     /// See [`EntryWrite::mark`].
     pub mark: Option<u64>,
     /// The operator's public key, which verifies the serial numbers of stored plans.
@@ -70,16 +68,16 @@ impl MachineEntries<'_> {
     pub(super) fn writes(&self) -> Result<Vec<PendingWrite>, MeshError> {
         // Names that are no longer declared are included, so that their entries are deleted.
         let mut names = self.revisions.settings_of(self.node);
-        names.extend(self.named().into_iter().flatten().map(String::as_str));
-        names.extend(self.marked().map(|(name, _)| name));
+        names.extend(self.settings_in_scope().into_iter().flatten().map(String::as_str));
+        names.extend(self.entries_from_state().map(|(name, _)| name));
 
         let mut writes = Vec::new();
         for name in names.into_iter().filter(|name| *name != MANIFEST) {
-            writes.extend(self.input(name)?);
+            writes.extend(self.write_for_setting(name)?);
         }
 
         let manifest = match self.side {
-            Some(side) => self.revisions.manifest(side, self.node, self.undoes_secrets),
+            Some(side) => self.revisions.manifest(side, self.node, self.rolls_back_secrets),
             None => self.carried_manifest(&writes),
         };
         let is_renewed = manifest.is_some() && (self.scope.is_forced || self.is_stale(MANIFEST));
@@ -104,13 +102,12 @@ impl MachineEntries<'_> {
         }
     }
 
-    /// The settings of this machine that the scope names.
-    fn named(&self) -> Option<&BTreeSet<String>> {
+    fn settings_in_scope(&self) -> Option<&BTreeSet<String>> {
         self.scope.only.as_ref()?.get(self.node)
     }
 
-    /// The stored plan and values. Those that others have written into the bucket have no mark, and stay.
-    fn marked(&self) -> impl Iterator<Item = (&str, &BucketEntry)> {
+    /// Entries that others have written into the bucket have no mark, and stay.
+    fn entries_from_state(&self) -> impl Iterator<Item = (&str, &BucketEntry)> {
         self.found
             .range((self.node.to_owned(), String::new())..)
             .take_while(|((node, _), _)| node == self.node)
@@ -132,8 +129,8 @@ impl MachineEntries<'_> {
     }
 
     /// Whether the operator has passed `--restore` or `--keep-files` for this assignment.
-    fn has_choice(&self, side: Side) -> bool {
-        // After a rollback, machines stay on the side `Undo` until the next rollout.
+    fn has_removal_choice(&self, side: Side) -> bool {
+        // After a rollback, machines stay on the side `Rollback` until the next rollout.
         let header = self.revisions.transition(side, self.node).filter(|_| side != Side::Before);
         let cause = header.and_then(Transition::read).map(|transition| transition.cause);
         matches!(cause, Some(ChangeCause::Restore | ChangeCause::Keep))
@@ -158,7 +155,7 @@ impl MachineEntries<'_> {
     }
 
     /// The write of the plan or of a value, if one is needed.
-    fn input(&self, name: &str) -> Result<Option<PendingWrite>, MeshError> {
+    fn write_for_setting(&self, name: &str) -> Result<Option<PendingWrite>, MeshError> {
         let side = match self.side {
             Some(side) => side,
             // A machine keeps a replaced target, except for what was changed at once or what the broker has
@@ -178,10 +175,12 @@ impl MachineEntries<'_> {
 
         // A removal must be signed even if the broker has lost the assignment.
         let is_missing = name == PLAN && self.row(name).is_none();
-        let is_forced = self.scope.is_forced && self.named().is_none_or(|names| names.contains(name));
+        let is_forced =
+            self.scope.is_forced && self.settings_in_scope().is_none_or(|names| names.contains(name));
         let is_renewed = self.is_stale(name) && (value.is_some() || name == PLAN);
-        let is_repeated =
-            name == PLAN && (value.is_none() || self.has_choice(side)) && self.has_older_signature(side);
+        let is_repeated = name == PLAN
+            && (value.is_none() || self.has_removal_choice(side))
+            && self.has_older_signature(side);
         if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed && !is_repeated {
             return Ok(None);
         }
@@ -199,7 +198,6 @@ impl MachineEntries<'_> {
             }
 
             write.entry.signature = Some(signature.to_owned());
-            // This header says why the plan has changed, and which files move to or from other modules.
             write.entry.transition = self.revisions.transition(side, self.node).map(str::to_owned);
         }
         Ok(Some(write))
@@ -231,7 +229,7 @@ impl MachineEntries<'_> {
 
 impl ModuleRevisions {
     /// Returns `None` if the machine doesn't have the module.
-    fn manifest(&self, side: Side, node: &str, undoes_secrets: bool) -> Option<Manifest> {
+    fn manifest(&self, side: Side, node: &str, rolls_back_secrets: bool) -> Option<Manifest> {
         let plan = TextId::of(self.entry(side, node, PLAN)?);
         let revision = self.revision(side);
 
@@ -239,7 +237,7 @@ impl ModuleRevisions {
         // `is_rollback` lets the machine restore earlier files against the objection of a `validate` command,
         // so it is only set if the rollback may change something for it.
         let differs = self.target.machines.get(node) != Some(inputs) || self.target.batch != revision.batch;
-        let is_rollback = side == Side::Undo && (differs || undoes_secrets);
+        let is_rollback = side == Side::Rollback && (differs || rolls_back_secrets);
 
         let mut values = Inputs::clone(inputs);
         values.remove(PLAN);

@@ -23,7 +23,7 @@ use quartermaster_mesh_proto::{esc, unesc};
 use tokio::time::{Instant, timeout_at};
 
 use super::RestoreLosses;
-use super::question::Question;
+use super::question::PolledDeclaration;
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
@@ -33,8 +33,7 @@ use crate::logged::OrLog as _;
 pub(crate) const SILENCE: Duration = Duration::from_secs(3);
 /// How long a status poll waits for a second machine with the same name after the last reply.
 pub(super) const GRACE: Duration = Duration::from_millis(50);
-/// How many requests wait for their replies at once.
-const WINDOW: usize = 256;
+const MAX_OPEN_REQUESTS: usize = 256;
 /// After this time, a request gives its place to the next. Its machine can still reply.
 const WINDOW_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -48,26 +47,25 @@ pub(super) async fn collect<T>(
 ) -> Result<BTreeMap<String, Vec<T>>, BrokerError> {
     let mut messages = std::pin::pin!(messages);
     let mut replies = BTreeMap::new();
-    // The requests that count against `WINDOW`, each with the time at which it stops counting.
+    // The requests that count against `MAX_OPEN_REQUESTS`, each with the time at which it stops counting.
     let mut window = VecDeque::<(Instant, String)>::new();
-    // The machines that were asked and haven't replied.
-    let mut open = BTreeSet::<String>::new();
-    let mut last_news = Instant::now();
+    let mut unanswered = BTreeSet::<String>::new();
+    let mut last_activity = Instant::now();
 
     loop {
-        while window.len() < WINDOW
+        while window.len() < MAX_OPEN_REQUESTS
             && let Some(node) = unasked.pop_first()
         {
             ask(node.clone()).await?;
-            last_news = Instant::now();
-            window.push_back((last_news + WINDOW_TIMEOUT, node.clone()));
-            open.insert(node);
+            last_activity = Instant::now();
+            window.push_back((last_activity + WINDOW_TIMEOUT, node.clone()));
+            unanswered.insert(node);
         }
 
         let deadline = match window.front() {
             Some((expiry, _)) if !unasked.is_empty() => *expiry,
-            _ if open.is_empty() => last_news + grace,
-            _ => last_news + SILENCE,
+            _ if unanswered.is_empty() => last_activity + grace,
+            _ => last_activity + SILENCE,
         };
         let Ok(Some((node, body))) = timeout_at(deadline, messages.next()).await else {
             if unasked.is_empty() {
@@ -78,10 +76,10 @@ pub(super) async fn collect<T>(
         };
 
         // Only first replies extend the time, so that no machine can keep a status poll from ending.
-        let is_first_reply = open.remove(&node);
+        let is_first_reply = unanswered.remove(&node);
         if is_first_reply {
             window.retain(|(_, asked)| *asked != node);
-            last_news = Instant::now();
+            last_activity = Instant::now();
             if let Some(body) = body {
                 replies.insert(node, vec![body]);
             }
@@ -102,8 +100,8 @@ async fn ask_all<'a>(
     // Silence only says something about a machine while our own connection holds.
     let connection = mesh.connection_number();
     let check_connection = || {
-        let holds = mesh.is_connected() && connection == mesh.connection_number();
-        if holds { Ok(()) } else { Err(BrokerError::NoAnswer(HEALTH.to_owned())) }
+        let is_same_connection = mesh.is_connected() && connection == mesh.connection_number();
+        if is_same_connection { Ok(()) } else { Err(BrokerError::NoAnswer(HEALTH.to_owned())) }
     };
     check_connection()?;
 
@@ -186,18 +184,18 @@ impl MachineReplies {
         nodes: impl IntoIterator<Item = &'a String>,
     ) -> Result<(), MeshError> {
         self.carry_over(Arc::clone(&snapshot));
-        let question = Question::new(&snapshot);
-        let mut kept = std::mem::take(&mut self.by_machine);
-        kept.retain(|_, replies| state_of(replies).is_some());
+        let question = PolledDeclaration::new(&snapshot);
+        let mut known_replies = std::mem::take(&mut self.by_machine);
+        known_replies.retain(|_, replies| state_of(replies).is_some());
 
-        let request = |node: &str| match kept.get(node).and_then(|replies| state_of(replies)) {
+        let request = |node: &str| match known_replies.get(node).and_then(|replies| state_of(replies)) {
             known @ Some(_) => encode(&HealthRequest { known, ..HealthRequest::default() }),
             None => encode(&question.request(node)),
         };
         let mut changed = Vec::new();
         let mut unchanged = Vec::new();
         for (node, bodies) in ask_all(mesh, nodes, request, GRACE).await? {
-            match kept.remove(&node) {
+            match known_replies.remove(&node) {
                 None => self.insert(node, &bodies),
                 Some(replies) if is_unchanged(&bodies) => unchanged.push((node, replies)),
                 Some(_) => changed.push(node),
@@ -259,7 +257,7 @@ impl MachineReplies {
             return;
         }
 
-        let [old, new] = [&self.asked, &later].map(|snapshot| Question::new(snapshot));
+        let [old, new] = [&self.asked, &later].map(|snapshot| PolledDeclaration::new(snapshot));
         for (node, replies) in &mut self.by_machine {
             for reply in replies.iter_mut().flatten() {
                 old.carry_over(&new, node, reply);

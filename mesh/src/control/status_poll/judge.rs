@@ -16,8 +16,8 @@ use quartermaster_mesh_proto::status_poll::{Cause, DENIED, StatusPollReply};
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
 
-use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
-use super::{Condition, Finding, MachineView, Repair};
+use super::PolledState::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
+use super::{Finding, MachineView, PolledState, Repair};
 use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
 
 /// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
@@ -34,16 +34,15 @@ pub(super) struct Expected<'a> {
 pub(super) struct ExpectedModule<'a> {
     pub name: &'a str,
     pub revisions: &'a ModuleRevisions,
-    /// Which revision is declared: the new one, or the old one after a rollback.
     pub side: Side,
     /// The ID of an active rollout, and the machines that it still has to change.
-    pub queue: Option<(String, BTreeSet<String>)>,
+    pub awaiting_turn: Option<(String, BTreeSet<String>)>,
     /// Config values that others have written directly into the bucket, by machine and name.
     pub direct: BTreeMap<(String, String), TextId>,
 }
 
 /// A state that the machine is about to leave.
-fn passing(state: Condition, reason: &str) -> Finding {
+fn transient(state: PolledState, reason: &str) -> Finding {
     Finding {
         state,
         reason: escape_bounded(reason, MAX_REASON),
@@ -56,20 +55,20 @@ fn passing(state: Condition, reason: &str) -> Finding {
 }
 
 /// A state that nothing on its way to the machine will change.
-fn settled(state: Condition, reason: &str) -> Finding {
-    Finding { is_settled: true, ..passing(state, reason) }
+fn settled(state: PolledState, reason: &str) -> Finding {
+    Finding { is_settled: true, ..transient(state, reason) }
 }
 
 /// A state that the machine leaves when it gets its entries.
-fn lacking(state: Condition, reason: &str) -> Finding {
-    Finding { repair: Some(Repair::Entries(None)), ..passing(state, reason) }
+fn needs_entries(state: PolledState, reason: &str) -> Finding {
+    Finding { repair: Some(Repair::Entries(None)), ..transient(state, reason) }
 }
 
 impl Finding {
     /// The state of a module that has the declared files. `Behind` means that its programs are still being
     /// watched.
-    pub(crate) fn of_programs(state: Condition, reason: &str) -> Self {
-        Self { has_files: true, is_settled: state != Behind, ..passing(state, reason) }
+    pub(crate) fn of_programs(state: PolledState, reason: &str) -> Self {
+        Self { has_files: true, is_settled: state != Behind, ..transient(state, reason) }
     }
 
     /// Unchecked, because units are stopped or the machine doesn't run systemd.
@@ -86,8 +85,8 @@ impl Finding {
 fn leftover(answer: &ModuleAnswer, cause: Option<Cause>) -> Finding {
     let found = match (&answer.health, cause) {
         (ModuleHealth::Failed(reason), Some(Cause::Removing)) => settled(Failed, reason),
-        (ModuleHealth::Pending(reason), Some(Cause::Removing)) => lacking(Waiting, reason),
-        _ => lacking(Behind, "the machine still has the module, which is no longer declared"),
+        (ModuleHealth::Pending(reason), Some(Cause::Removing)) => needs_entries(Waiting, reason),
+        _ => needs_entries(Behind, "the machine still has the module, which is no longer declared"),
     };
     Finding { is_leftover: true, ..found }
 }
@@ -160,11 +159,11 @@ impl Expected<'_> {
         if let ModuleHealth::Failed(reason) = &answer.health {
             // The plan has vanished from the broker, so writing it again cures this failure.
             if cause == Some(Cause::LostAssignment) {
-                return lacking(Failed, reason);
+                return needs_entries(Failed, reason);
             }
-            // What it hasn't received yet may be what corrects the failure.
+            // The entries that the machine has not received yet may correct the failure.
             let Finding { is_settled, repair, .. } = difference.unwrap_or(secrets);
-            return Finding { is_settled, repair, ..passing(Failed, reason) };
+            return Finding { is_settled, repair, ..transient(Failed, reason) };
         }
 
         // A denied secret must not be hidden by the harmless wait for a rollout.
@@ -182,29 +181,29 @@ impl Expected<'_> {
             (ModuleHealth::Pending(_), _) if has_no_plan(&module.assignment(node)) => secrets,
             // `Incomplete` lacks a value that nobody has set, and `Missing` one that may still come.
             (ModuleHealth::Incomplete(reason), _) => settled(Waiting, reason),
-            (ModuleHealth::Pending(reason), Some(Cause::Missing)) => passing(Waiting, reason),
+            (ModuleHealth::Pending(reason), Some(Cause::Missing)) => transient(Waiting, reason),
             // Only some entries have arrived; or the engine has another plan than the client that replies.
             // Sending the entries again helps in both cases.
-            (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => lacking(Waiting, reason),
-            (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => lacking(Behind, reason),
-            _ => lacking(Behind, "the machine is still applying a change"),
+            (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => needs_entries(Waiting, reason),
+            (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => needs_entries(Behind, reason),
+            _ => needs_entries(Behind, "the machine is still applying a change"),
         }
     }
 
     /// A confirmed module is applied, and has the declared plan and values.
     fn judge_confirmed(&self, module: &ExpectedModule<'_>, node: &str, reply: &StatusPollReply) -> Finding {
         let Some(secrets) = reply.confirmed.get(module.name) else {
-            let missing = || lacking(Behind, "the machine has not received the module");
-            return module.wait_for_turn(node).unwrap_or_else(missing);
+            let missing = || needs_entries(Behind, "the machine has not received the module");
+            return module.waiting_finding(node).unwrap_or_else(missing);
         };
 
         let secrets = self.judge_secrets(node, secrets);
-        module.wait_for_turn(node).filter(|_| secrets.state != Failed).unwrap_or(secrets)
+        module.waiting_finding(node).filter(|_| secrets.state != Failed).unwrap_or(secrets)
     }
 
     /// The state of a module if only its secrets counted.
     fn judge_secrets(&self, node: &str, secrets: &BTreeMap<String, u64>) -> Finding {
-        let mut old = Vec::new();
+        let mut outdated = Vec::new();
         for (name, used) in secrets {
             let Some(versions) = &self.versions else {
                 return settled(
@@ -215,24 +214,24 @@ impl Expected<'_> {
             if let Some(current) = versions.get(&(node.to_owned(), name.clone()))
                 && current > used
             {
-                old.push((name.clone(), *current));
+                outdated.push((name.clone(), *current));
             }
         }
 
         // A `Pair` is the credential of another module that uses this one's service. If it is denied, this
         // module leaves that user out instead of failing.
         let is_required = |name: &str| !matches!(name.parse(), Ok(SecretName::Pair(_)));
-        let denied = old.iter().find(|(name, version)| *version == DENIED && is_required(name));
-        let found = match (denied, old.first()) {
+        let denied = outdated.iter().find(|(name, version)| *version == DENIED && is_required(name));
+        let found = match (denied, outdated.first()) {
             (Some((name, _)), _) => {
-                passing(Failed, &format!("the vault denies the machine access to the secret {name}"))
+                transient(Failed, &format!("the vault denies the machine access to the secret {name}"))
             }
             (None, Some((name, _))) => {
-                passing(Behind, &format!("the machine has an old version of the secret {name}"))
+                transient(Behind, &format!("the machine has an old version of the secret {name}"))
             }
             (None, None) => return Finding::of_programs(Applied, ""),
         };
-        Finding { repair: Some(Repair::Secrets(old)), ..found }
+        Finding { repair: Some(Repair::Secrets(outdated)), ..found }
     }
 }
 
@@ -249,20 +248,21 @@ impl ExpectedModule<'_> {
         names.filter(|name| config_key(node, self.name, name).is_ok()).cloned().collect()
     }
 
-    fn wait_for_turn(&self, node: &str) -> Option<Finding> {
-        let (id, _) = self.queue.as_ref().filter(|(_, queue)| queue.contains(node))?;
+    fn waiting_finding(&self, node: &str) -> Option<Finding> {
+        let (id, _) =
+            self.awaiting_turn.as_ref().filter(|(_, awaiting_turn)| awaiting_turn.contains(node))?;
         let reason = format!("the rollout {id} has not reached this machine yet");
-        Some(Finding { is_expected: true, ..passing(Behind, &reason) })
+        Some(Finding { is_expected: true, ..transient(Behind, &reason) })
     }
 
     /// How the machine's entries differ from the declared ones.
     fn difference(&self, node: &str, answer: &ModuleAnswer) -> Option<Finding> {
-        if let Some(waiting) = self.wait_for_turn(node) {
+        if let Some(waiting) = self.waiting_finding(node) {
             return Some(waiting);
         }
 
         if answer.plan != TextId::of(self.assignment(node)) {
-            return Some(lacking(
+            return Some(needs_entries(
                 Behind,
                 "the machine has a different version of the module than the declared one",
             ));
@@ -278,7 +278,7 @@ impl ExpectedModule<'_> {
         // come from the machine's reply, so it has to be checked.
         let value = config_key(node, self.name, name).is_ok().then(|| name.clone());
         let reason = format!("the machine does not have the current value of the config key {name}");
-        Some(Finding { repair: Some(Repair::Entries(value)), ..passing(Behind, &reason) })
+        Some(Finding { repair: Some(Repair::Entries(value)), ..transient(Behind, &reason) })
     }
 }
 

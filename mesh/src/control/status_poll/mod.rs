@@ -35,12 +35,11 @@ use self::services::ServiceStates;
 use crate::broker::BrokerConnection;
 use crate::broker::auth::Connections;
 use crate::broker::entries::{get, pack, put, read_entries, unpack};
-use crate::control::state::{ALL, RolloutView, Scope, Snapshot, StateStore, read_module};
+use crate::control::state::{ALL, EntryScope, RolloutView, Snapshot, StateStore, read_module};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
-/// The key of the times at which `serve` last saw the machines.
-const SEEN: &str = "seen";
+const LAST_SEEN_KEY: &str = "seen";
 /// Number of secrets in one request to the vault.
 const VERSIONS_AT_ONCE: usize = 1_000;
 /// With more undeclared values than this, all entries of their module are read at once.
@@ -50,7 +49,7 @@ named_enum! {
     /// The state of a module on a machine. The worst comes first.
     #[derive(PartialOrd, Ord, Serialize)]
     #[serde(rename_all = "lowercase")]
-    pub(crate) enum Condition {
+    pub(crate) enum PolledState {
         Failed = "failed",
         Offline = "offline",
         /// It lacks a value or a service.
@@ -66,7 +65,7 @@ named_enum! {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    pub state: Condition,
+    pub state: PolledState,
     pub reason: String,
     /// The state is no fault: a rollout hasn't reached the machine, an ephemeral machine is offline, or an action
     /// was [skipped](Self::skipped).
@@ -115,7 +114,7 @@ impl MachineView {
     /// the vault could not judge, may have something newer without saying so.
     pub(crate) fn is_conclusive(&self) -> bool {
         let is_conclusive = |found: &Finding| {
-            found.state != Condition::Unknown && (found.is_settled || found.is_expected || found.has_files)
+            found.state != PolledState::Unknown && (found.is_settled || found.is_expected || found.has_files)
         };
         self.is_complete && self.modules.values().all(is_conclusive)
     }
@@ -123,16 +122,16 @@ impl MachineView {
 
 /// When each machine was last seen, in Unix seconds.
 pub(crate) async fn last_seen(state: &BrokerConnection) -> Result<BTreeMap<String, i64>, MeshError> {
-    let (value, _) = get(state, ROLLOUTS, SEEN).await?;
+    let (value, _) = get(state, ROLLOUTS, LAST_SEEN_KEY).await?;
     let Some(value) = value else { return Ok(BTreeMap::new()) };
-    Ok(unpack(&value, SEEN).or_log("read when the machines were seen").unwrap_or_default())
+    Ok(unpack(&value, LAST_SEEN_KEY).or_log("read when the machines were seen").unwrap_or_default())
 }
 
 pub(crate) async fn save_last_seen(
     state: &BrokerConnection,
-    seen: &BTreeMap<String, i64>,
+    last_seen_at: &BTreeMap<String, i64>,
 ) -> Result<(), MeshError> {
-    put(state, ROLLOUTS, SEEN, pack(seen), None, None).await?;
+    put(state, ROLLOUTS, LAST_SEEN_KEY, pack(last_seen_at), None, None).await?;
     Ok(())
 }
 
@@ -145,7 +144,7 @@ pub(crate) async fn status_poll(
     replies: &mut MachineReplies,
 ) -> Result<BTreeMap<String, MachineView>, MeshError> {
     replies.renew(&connections.mesh, store.load().await?, nodes).await?;
-    let seen = last_seen(&connections.state).await?;
+    let last_seen_at = last_seen(&connections.state).await?;
 
     // The state is read again, so that no machine is judged by a revision that was replaced meanwhile.
     let snapshot = store.load().await?;
@@ -160,9 +159,9 @@ pub(crate) async fn status_poll(
 
     let mut views = BTreeMap::new();
     for node in nodes {
-        let own = replies.by_machine.get(node).map_or(&[][..], Vec::as_slice);
-        let mut view = expected.view(node, own, seen.get(node).copied());
-        if let [Some(reply)] = own {
+        let machine_replies = replies.by_machine.get(node).map_or(&[][..], Vec::as_slice);
+        let mut view = expected.view(node, machine_replies, last_seen_at.get(node).copied());
+        if let [Some(reply)] = machine_replies {
             expected.explain_restore(&mut view, node, reply, &lost);
         }
         views.insert(node.clone(), view);
@@ -184,20 +183,19 @@ async fn expected_modules<'a>(
     let mut modules = Vec::new();
     for (name, revisions) in &snapshot.modules {
         let rollouts = snapshot.rollouts(name);
-        // The declared revision is the new one, or the old one after a rollback.
-        let side = rollouts.side();
-        let mut module = ExpectedModule { name, revisions, side, queue: None, direct: BTreeMap::new() };
+        let side = rollouts.declared_side();
+        let mut module =
+            ExpectedModule { name, revisions, side, awaiting_turn: None, direct: BTreeMap::new() };
 
         if let Some(active) = rollouts.active() {
-            // `queue` gets the machines that the rollout has yet to bring to the declared revision.
             let (mut progress, _) = store.progress(name).await?;
             progress.follow(active, revisions);
             let left =
-                progress.machines.keys().filter(|node| progress.side(active.state, node) != Some(side));
-            module.queue = Some((active.id.clone(), left.cloned().collect()));
+                progress.machines.keys().filter(|node| progress.side_of(active.state, node) != Some(side));
+            module.awaiting_turn = Some((active.id.clone(), left.cloned().collect()));
         }
 
-        if let Some(scope) = undeclared(&module, replies) {
+        if let Some(scope) = undeclared_values_scope(&module, replies) {
             let rows = read_module(mesh, name, &scope).await?;
             // Entries that were written from the declaration have a mark.
             let direct = rows.into_iter().filter(|(_, row)| row.mark.is_none());
@@ -210,7 +208,10 @@ async fn expected_modules<'a>(
 
 /// Which entries to read because machines report values that no revision has; `None` if there are no such
 /// values.
-fn undeclared(module: &ExpectedModule<'_>, replies: &[(&String, &StatusPollReply)]) -> Option<Scope> {
+fn undeclared_values_scope(
+    module: &ExpectedModule<'_>,
+    replies: &[(&String, &StatusPollReply)],
+) -> Option<EntryScope> {
     let mut only = BTreeMap::new();
     for (node, reply) in replies {
         let mut names = module.undeclared_values(node, reply);
@@ -223,8 +224,8 @@ fn undeclared(module: &ExpectedModule<'_>, replies: &[(&String, &StatusPollReply
 
     match only.values().map(BTreeSet::len).sum::<usize>() {
         0 => None,
-        1..=FEW_VALUES => Some(Scope { only: Some(only), is_forced: false }),
-        _ => Some(Scope::default()),
+        1..=FEW_VALUES => Some(EntryScope { only: Some(only), is_forced: false }),
+        _ => Some(EntryScope::default()),
     }
 }
 

@@ -35,17 +35,17 @@ pub(crate) async fn module_losses(
         );
     }
 
-    // For a machine that has never used a secret, only one that is withheld counts as lost.
-    let mut unused = Vec::new();
+    // The vault only reports a secret as lost to a machine that has never used it if that secret is withheld.
+    let mut as_never_used = Vec::new();
     for (name, reports) in record.secrets {
         let loss = losses.entry(module_of(&name).to_owned()).or_default();
         loss.secrets.insert(name);
         for used in reports {
             loss.machines.insert(used.node.clone());
-            unused.push(UsedSecret { versions: UsedVersions::default(), ..used });
+            as_never_used.push(UsedSecret { versions: UsedVersions::default(), ..used });
         }
     }
-    for name in find_lost(connections, &unused).await.into_values().flatten() {
+    for name in find_lost(connections, &as_never_used).await.into_values().flatten() {
         losses.entry(module_of(&name).to_owned()).or_default().withheld.insert(name);
     }
 

@@ -11,16 +11,15 @@ use quartermaster_mesh_proto::status_poll::{StatusPollReply, inputs_id};
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 
-/// What was declared when a status poll began, by module. The side selects the revision that counts: the new
-/// one, or the old one after a rollback.
-pub(super) struct Question<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
+/// What was declared when a status poll began, by module.
+pub(super) struct PolledDeclaration<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
 
-impl<'a> Question<'a> {
+impl<'a> PolledDeclaration<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Self {
         let mut modules = BTreeMap::new();
         for (name, part) in &snapshot.modules {
             let revisions: &ModuleRevisions = part;
-            modules.insert(name.as_str(), (revisions, snapshot.rollouts(name).side()));
+            modules.insert(name.as_str(), (revisions, snapshot.rollouts(name).declared_side()));
         }
         Self(modules)
     }
@@ -52,8 +51,8 @@ impl<'a> Question<'a> {
         revisions.revision(side).machines.get(node).map(AsRef::as_ref)
     }
 
-    /// Makes a reply to this question one to the `later`, by describing the confirmed modules that differ.
-    pub(crate) fn carry_over(&self, later: &Question<'_>, node: &str, reply: &mut StatusPollReply) {
+    /// Adapts a reply to a `later` declaration, by describing the confirmed modules that differ.
+    pub(crate) fn carry_over(&self, later: &PolledDeclaration<'_>, node: &str, reply: &mut StatusPollReply) {
         let is_outdated = |module: &String, _: &mut _| {
             let both = self.declared(module, node).zip(later.declared(module, node));
             !both.is_some_and(|(old, new)| std::ptr::eq(old, new) || old == new)

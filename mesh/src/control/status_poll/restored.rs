@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::restore::{
 use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
 
 use super::judge::{Expected, Versions};
-use super::{Condition, Finding, MachineView, Repair, VERSIONS_AT_ONCE};
+use super::{Finding, MachineView, PolledState, Repair, VERSIONS_AT_ONCE};
 use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::logged::OrLog as _;
@@ -47,7 +47,7 @@ pub(super) async fn lost_secrets(
     current: Option<&Versions>,
 ) -> LostSecrets {
     let mut lost = LostSecrets::new();
-    let mut doubtful = Vec::new();
+    let mut to_check = Vec::new();
 
     for (node, reply) in replies {
         for module in reply.modules.keys().chain(reply.confirmed.keys()) {
@@ -60,7 +60,7 @@ pub(super) async fn lost_secrets(
                 } else if current.is_none_or(|current| *current >= versions.answer) {
                     continue;
                 }
-                doubtful.push(UsedSecret { node: (*node).clone(), name: name.clone(), versions });
+                to_check.push(UsedSecret { node: (*node).clone(), name: name.clone(), versions });
             }
         }
     }
@@ -69,7 +69,7 @@ pub(super) async fn lost_secrets(
         return lost;
     }
 
-    for (place, name) in find_lost(connections, &doubtful).await {
+    for (place, name) in find_lost(connections, &to_check).await {
         match name {
             Some(name) => lost.insert(place, name),
             None => lost.remove(&place),
@@ -96,7 +96,8 @@ pub(super) async fn find_lost(
 }
 
 impl Finding {
-    /// The command that an operator must run, because a restore has set the services back.
+    /// The command that an operator must run, because a restore has left the mesh with older data than the
+    /// machine.
     pub(crate) fn restore_command(&self) -> Option<&str> {
         match &self.repair {
             Some(Repair::Restored { command, .. }) => Some(command),
@@ -151,24 +152,24 @@ impl Expected<'_> {
                 }
             }
 
-            if !names.is_empty() && found.state != Condition::Failed {
-                found.state = Condition::Waiting;
+            if !names.is_empty() && found.state != PolledState::Failed {
+                found.state = PolledState::Waiting;
                 let why = "the machine keeps its files, because a restored backup lacks newer secrets or \
                      the values that belong with them";
                 found.set_restored(why, set_again_command(&names), requests);
-            } else if has_declaration && found.state == Condition::Failed {
+            } else if has_declaration && found.state == PolledState::Failed {
                 let why = format!(
                     "{}; the machine has already had a newer revision than the declared one",
                     found.reason
                 );
                 found.set_restored(&why, APPLY_NOW.to_owned(), Vec::new());
             } else if has_declaration {
-                found.state = Condition::Waiting;
+                found.state = PolledState::Waiting;
                 let why = "the machine keeps its files, because a restored backup lacks a newer version of \
                      the module or newer values";
                 found.set_restored(why, APPLY_NOW.to_owned(), Vec::new());
             } else if !requests.is_empty() && found.repair.is_none() && names.is_empty() {
-                // They were set again, and are on their way.
+                // The secrets were set again, and are on their way.
                 found.is_settled = false;
                 found.repair = Some(Repair::Secrets(requests));
             }

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::join::MeshMember;
 use serde::Serialize;
 
 use super::services::{ServiceProblem, ServiceStates, TLS};
-use super::{Condition, Finding, MachineView};
+use super::{Finding, MachineView, PolledState};
 use crate::control::state::{ModuleRolloutState, RolloutView};
 
 /// What is known about a name.
@@ -37,7 +37,7 @@ impl MemberState {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct FindingGroup {
     pub module: String,
-    pub state: Condition,
+    pub state: PolledState,
     /// The reason of the first machine.
     pub reason: String,
     pub machines: Vec<String>,
@@ -54,17 +54,17 @@ fn fix(found: &Finding, node: &str, module: &str) -> String {
     match found.state {
         // The module is no longer assigned, so `show` wouldn't list it.
         _ if found.is_leftover => format!("quartermaster-mesh report {node} {module}"),
-        Condition::Offline => format!(
+        PolledState::Offline => format!(
             "check that the machines are running, or decommission them: quartermaster-mesh remove {node}"
         ),
-        Condition::Waiting => {
+        PolledState::Waiting => {
             format!("set the missing values; list them with: quartermaster-mesh show {node} {module}")
         }
-        Condition::Unknown => "upgrade the client on these machines, or start the vault".to_owned(),
-        Condition::Unchecked => {
+        PolledState::Unknown => "upgrade the client on these machines, or start the vault".to_owned(),
+        PolledState::Unchecked => {
             format!("start the systemd unit on {node}, or remove it from `on-change` in module.json")
         }
-        Condition::Failed | Condition::Behind | Condition::Applied => {
+        PolledState::Failed | PolledState::Behind | PolledState::Applied => {
             format!("quartermaster-mesh show {node} {module}")
         }
     }
@@ -79,7 +79,7 @@ pub(crate) struct MeshStatus {
     /// Numbers by [`Self::MACHINE_STATES`].
     pub machines: BTreeMap<&'static str, usize>,
     /// Numbers of modules on machines.
-    pub modules: BTreeMap<Condition, usize>,
+    pub modules: BTreeMap<PolledState, usize>,
     /// All that are not applied, the worst first.
     pub findings: Vec<FindingGroup>,
     /// The active ones.
@@ -88,7 +88,7 @@ pub(crate) struct MeshStatus {
     pub rolled_back_secrets: Vec<String>,
     /// [`Self::SERVICES`], each with its problem if it has one.
     pub services: BTreeMap<&'static str, Option<String>>,
-    /// Why a service without a problem is less than `ok`.
+    /// A note for a service that has no problem, shown instead of `ok`.
     pub remarks: BTreeMap<&'static str, &'static str>,
     /// The problems in `services`, with their commands apart.
     #[serde(skip)]
@@ -123,7 +123,7 @@ impl MeshStatus {
 
         let mut views = BTreeMap::new();
         let mut away = BTreeMap::new();
-        let mut intruder = None;
+        let mut connected_removed = None;
         for (node, view) in polled {
             let (state, list) = match members.get(&node) {
                 Some(MemberState::Removed) => ("removed", None),
@@ -139,11 +139,11 @@ impl MeshStatus {
             if let Some(list) = list {
                 list.insert(node, view);
             } else if view.is_online {
-                intruder = Some(node);
+                connected_removed = Some(node);
             }
         }
 
-        if let Some(node) = &intruder {
+        if let Some(node) = &connected_removed {
             let what = format!("{node} was removed but is connected");
             let problem = ServiceProblem::with_command(what, &format!("quartermaster-mesh remove {node}"));
             problems.entry("access").or_insert(problem);
@@ -161,7 +161,7 @@ impl MeshStatus {
             services: Self::SERVICES.map(|name| (name, problems.get(name).map(ServiceProblem::text))).into(),
             remarks,
             problems,
-            has_intruder: intruder.is_some(),
+            has_intruder: connected_removed.is_some(),
             views,
             away,
         };
@@ -182,8 +182,8 @@ impl MeshStatus {
         self.remarks.get(service).copied().unwrap_or("ok")
     }
 
-    /// Single ephemeral machines may be away, but not all.
-    pub(crate) fn is_deserted(&self) -> bool {
+    /// Single ephemeral machines may be offline, but not all.
+    pub(crate) fn are_all_machines_away(&self) -> bool {
         self.views.is_empty() && !self.away.is_empty()
     }
 
@@ -199,7 +199,7 @@ impl MeshStatus {
                 if bad == 1 { "needs" } else { "need" }
             ));
         }
-        if self.is_deserted() {
+        if self.are_all_machines_away() {
             faults.push(match self.away.len() {
                 1 => "the only ephemeral machine is offline".to_owned(),
                 all => format!("all {all} ephemeral machines are offline"),
@@ -241,11 +241,11 @@ impl MeshStatus {
 /// A finding is expected if the machine only waits for its turn in a rollout, or has skipped an action.
 fn needs_attention(view: &MachineView) -> bool {
     !view.is_online
-        || view.modules.values().any(|found| found.state != Condition::Applied && !found.is_expected)
+        || view.modules.values().any(|found| found.state != PolledState::Applied && !found.is_expected)
 }
 
-fn count_modules(views: &BTreeMap<String, MachineView>) -> BTreeMap<Condition, usize> {
-    let mut counts: BTreeMap<Condition, usize> = Condition::ALL.map(|state| (state, 0)).into();
+fn count_modules(views: &BTreeMap<String, MachineView>) -> BTreeMap<PolledState, usize> {
+    let mut counts: BTreeMap<PolledState, usize> = PolledState::ALL.map(|state| (state, 0)).into();
     for found in views.values().flat_map(|view| view.modules.values()) {
         *counts.entry(found.state).or_default() += 1;
     }
@@ -258,9 +258,9 @@ fn group_findings(views: &BTreeMap<String, MachineView>) -> Vec<FindingGroup> {
     for (node, view) in views {
         for (module, found) in &view.modules {
             let reason = match found.state {
-                Condition::Applied => continue,
+                PolledState::Applied => continue,
                 // The reason has the time at which the machine was last seen, which would split the group.
-                Condition::Offline => None,
+                PolledState::Offline => None,
                 _ => Some(&found.reason),
             };
 

@@ -15,12 +15,12 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
+use super::PolledState::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
 use super::ask::{GRACE, collect};
 use super::judge::{Expected, ExpectedModule};
-use super::question::Question;
+use super::question::PolledDeclaration;
 use super::services::ServiceStates;
-use super::{Condition, MemberState, MeshStatus};
+use super::{MemberState, MeshStatus, PolledState};
 use crate::control::seeds;
 use crate::control::state::{ModuleRevisions, PLAN, Side};
 
@@ -29,7 +29,7 @@ const SECRET: &str = "own/app/key";
 const MISLEADING: &str = "it waits; its assignment disappeared, restored from a backup";
 
 /// Each situation, its state, and whether sending something again can help.
-const SITUATIONS: [(&str, Condition, bool); 25] = [
+const SITUATIONS: [(&str, PolledState, bool); 25] = [
     ("current", Applied, false),
     ("before its turn", Behind, false),
     ("disconnected", Offline, false),
@@ -130,14 +130,14 @@ async fn status_poll(machines: &BTreeMap<String, &str>, has_vault: bool, random:
     let declared = machines.keys().filter(|node| !machines[*node].ends_with("removal"));
     revisions.target.machines = declared.map(|node| (node.clone(), inputs.clone().into())).collect();
 
-    let question = Question([("app", (&revisions, Side::Target))].into());
+    let question = PolledDeclaration([("app", (&revisions, Side::Target))].into());
     for (node, own) in &mut replies {
         for reply in own.iter_mut().flatten() {
             reply.shorten(&question.request(node).declared);
             assert!(machines[node] != "current" || reply.modules.is_empty());
 
             // A module that was declared otherwise meanwhile is described again, and must fare the same.
-            let nothing = Question(BTreeMap::new());
+            let nothing = PolledDeclaration(BTreeMap::new());
             question.carry_over(if random.random_bool(0.5) { &question } else { &nothing }, node, reply);
         }
     }

@@ -1,7 +1,7 @@
 //! The service's decisions, second by second.
 
 use super::*;
-use crate::control::status_poll::{Condition, Finding};
+use crate::control::status_poll::{Finding, PolledState};
 
 /// The seconds up to `last` at which something is decided.
 fn seconds_when(last: u64, mut decides: impl FnMut(u64, Instant) -> bool) -> Vec<u64> {
@@ -27,7 +27,7 @@ fn repairs_back_off_until_recovery() {
     let mut repairs = Repairs::default();
     let repaired = seconds_when(14, |second, _| {
         let found = Finding {
-            state: Condition::Behind,
+            state: PolledState::Behind,
             reason: String::new(),
             is_expected: false,
             is_settled: false,

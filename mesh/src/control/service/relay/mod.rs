@@ -38,8 +38,8 @@ impl Service {
             return std::future::pending().await;
         }
 
-        // The broker answers a direct get before it reads on from that connection, which would delay other
-        // tasks.
+        // This needs a connection of its own: the broker answers a direct get before it reads on from that
+        // connection, which would delay other tasks.
         let credentials = settings.credentials(&settings.mesh_jwt);
         let connection =
             BrokerConnection::connect_as(&settings.servers, Account::Service, credentials, true).await;
@@ -89,7 +89,7 @@ async fn enqueue(client: &Client, queue: &mut ReadQueue, message: &Message) {
     let checked = MachineRead::check(&message.subject, inbox, &message.payload);
     let Some(read) = checked.or_log("validate a machine's read request") else { return };
 
-    // Without a sign of life, the machine would turn to a consumer just when the broker is busiest.
+    // Without a reply, the machine would fall back to a consumer just when the broker is busiest.
     let is_repeated = queue.push(read);
     if is_repeated {
         let mut headers = HeaderMap::new();

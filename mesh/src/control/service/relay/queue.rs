@@ -32,8 +32,9 @@ impl MachineRead {
         let account = Account::parse(sender.unwrap_or_default())?;
 
         // The broker answers to any subject, also to that of a bucket or of another machine.
-        let is_own = inbox.starts_with(&format!("{}.", account.inbox_prefix())) && is_publishable(inbox);
-        if !is_own {
+        let is_senders_inbox =
+            inbox.starts_with(&format!("{}.", account.inbox_prefix())) && is_publishable(inbox);
+        if !is_senders_inbox {
             return Err(FieldError::new("reply", "is not an inbox of the sender"));
         }
         if body.len() > MAX_REQUEST {
@@ -58,27 +59,27 @@ pub(super) struct ReadQueue {
 impl ReadQueue {
     /// Returns true if the same request was waiting. The new one takes its place.
     pub(super) fn push(&mut self, read: MachineRead) -> bool {
-        let own = self.waiting.entry(read.account.clone()).or_default();
-        if own.is_empty() {
+        let account_reads = self.waiting.entry(read.account.clone()).or_default();
+        if account_reads.is_empty() {
             self.turns.push_back(read.account.clone());
         }
 
-        if let Some(earlier) = own.iter_mut().find(|earlier| earlier.request == read.request) {
+        if let Some(earlier) = account_reads.iter_mut().find(|earlier| earlier.request == read.request) {
             *earlier = read;
             return true;
         }
-        if own.len() < MAX_PER_ACCOUNT {
-            own.push_back(read);
+        if account_reads.len() < MAX_PER_ACCOUNT {
+            account_reads.push_back(read);
         }
         false
     }
 
     pub(super) fn pop(&mut self) -> Option<MachineRead> {
         let account = self.turns.pop_front()?;
-        let own = self.waiting.get_mut(&account)?;
-        let read = own.pop_front();
+        let account_reads = self.waiting.get_mut(&account)?;
+        let read = account_reads.pop_front();
 
-        if own.is_empty() {
+        if account_reads.is_empty() {
             self.waiting.remove(&account);
         } else {
             self.turns.push_back(account);

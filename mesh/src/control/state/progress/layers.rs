@@ -75,7 +75,6 @@ impl StoredProgress {
     pub(super) fn progress(&self) -> Progress {
         let mut progress: Progress = Progress::default();
         for layer in &self.layers {
-            // A layer only has machines. `with` makes an update of them, with the record's other fields.
             progress.apply(&self.record.recent.with(layer.machines.clone()));
         }
         progress.apply(&self.record.recent);
@@ -88,7 +87,7 @@ impl StoredProgress {
         let mut recent = self.record.recent.machines.clone();
         recent.extend(update.machines.clone());
 
-        // A new layer takes in those that are at most twice its size.
+        // A new layer absorbs those that are at most twice its size.
         if recent.len() > MAX_RECENT {
             while let Some(last) = layers.pop_if(|last| last.machines.len() <= 2 * recent.len()) {
                 let newer = std::mem::replace(&mut recent, last.machines.clone());
@@ -113,8 +112,8 @@ impl StoredProgress {
         Self { record, layers, revision: self.revision }
     }
 
-    /// Stores a whole progress without using any existing layer. `changes` is the count that it continues
-    /// from.
+    /// Stores a whole progress without using any existing layer. The count of changes continues from
+    /// `changes`.
     pub(super) fn anew(progress: &Progress, changes: u64) -> Self {
         let machines = progress.machines.iter().map(|(node, one)| (node.clone(), Some(one.clone())));
         let empty =

@@ -78,8 +78,8 @@ impl StateStore {
         let stored = self.with_layers(record, revision).await?;
         let record = &stored.record;
 
-        let is_whole = stored.layers.len() == record.layers.len();
-        if !is_whole {
+        let has_all_layers = stored.layers.len() == record.layers.len();
+        if !has_all_layers {
             // A worker may have replaced the record, and deleted its layers, while they were being read.
             let (_, current_revision) = get(&self.connection, ROLLOUTS, &key).await?;
             if current_revision != revision {
@@ -90,18 +90,18 @@ impl StateStore {
         // The record with the higher count of `changes` is normally the newer. But the count goes back with a
         // restored broker, so the copy of an earlier rollout can have a higher one. Such a copy never
         // replaces a record of the module's last rollout.
-        let is_of_last =
+        let is_of_last_rollout =
             self.latest().rollouts(module).last.is_some_and(|last| last.id == record.recent.rollout);
-        let is_copied = copied.as_ref() == Some(record);
+        let is_same_as_copy = copied.as_ref() == Some(record);
         let is_better = |copied: &ProgressRecord| {
-            let is_of_earlier_rollout = is_of_last && copied.recent.rollout != record.recent.rollout;
+            let is_of_earlier_rollout = is_of_last_rollout && copied.recent.rollout != record.recent.rollout;
             let is_newer = copied.changes > record.changes;
-            let has_lost_layers = is_copied && !is_whole;
+            let has_lost_layers = is_same_as_copy && !has_all_layers;
             !is_of_earlier_rollout && (is_newer || has_lost_layers)
         };
 
         if let Some(better) = copied.filter(is_better) {
-            let Some(kept) = self.with_copied_layers(module, better) else {
+            let Some(from_copy) = self.with_copied_layers(module, better) else {
                 // Another program may have changed the copy meanwhile.
                 if self.copy.read(&file) != packed {
                     return Err(BrokerError::Changed(what));
@@ -109,21 +109,21 @@ impl StateStore {
                 return Err(incomplete(what, &format!("{file} in the local copy of the state")));
             };
             if self.copy.is_read_only() {
-                return Ok(kept);
+                return Ok(from_copy);
             }
 
             // The broker may have lost any layer, so none is reused.
-            let next = StoredProgress::anew(&kept.progress(), kept.record.changes);
+            let next = StoredProgress::anew(&from_copy.progress(), from_copy.record.changes);
             return self.swap_progress(module, &stored, next).await;
         }
 
-        if !is_whole {
+        if !has_all_layers {
             return Err(incomplete(what, &format!("{key} in {ROLLOUTS}")));
         }
 
         if value.is_some() {
-            self.mend_copied_layers(module, &stored);
-            self.copy_progress(module, &stored, is_copied);
+            self.repair_copied_layers(module, &stored);
+            self.copy_progress(module, &stored, is_same_as_copy);
         }
         Ok(stored)
     }
@@ -159,7 +159,7 @@ impl StateStore {
     }
 
     /// Replaces damaged layers in the copy with those from the broker.
-    fn mend_copied_layers(&self, module: &str, stored: &StoredProgress) {
+    fn repair_copied_layers(&self, module: &str, stored: &StoredProgress) {
         for layer in &stored.layers {
             let file = format!("{}/{}", layer_directory(module), layer.name.sha256);
             if self.copy.read(&file).is_some_and(|bytes| bytes != layer.bytes) {
