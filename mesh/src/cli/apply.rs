@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
-use super::groups::describe;
+use super::groups::describe_change;
 use super::removal::RemovalArgs;
 use super::rollout::{Following, follow_rollouts};
 use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_names};
@@ -34,10 +34,12 @@ use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::config_dir::{
-    AppliedDirectories, ConfigDir, Desired, Difference, MeshFacts, VaultNames, differences,
+    AppliedDirectories, ConfigDir, Difference, DirectoryDeclaration, MeshFacts, VaultNames, differences,
 };
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
-use crate::operator::{Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
+use crate::operator::{
+    Change, ChangeOrigin, ChangeOutcome, EarlierJinjaFile, Intent, ModuleChange, Operator,
+};
 use crate::vault::service::{AdminReply, AdminRequest};
 
 /// Changes are aligned up to this column.
@@ -119,9 +121,8 @@ pub struct ExportArgs {
 /// A directory, and what applying it would do now.
 struct Proposal {
     operator: Operator,
-    site: ConfigDir,
-    /// What the directory declares.
-    desired: Desired,
+    config_dir: ConfigDir,
+    desired: DirectoryDeclaration,
     /// The machines that had joined when the directory was exported.
     members: MemberCache,
     /// The present state of the mesh.
@@ -144,7 +145,7 @@ impl Proposal {
     /// sets.
     async fn review(&self, given: BTreeSet<String>) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
         let connections = &self.operator.connections;
-        let has_secrets = !self.site.secrets.is_empty()
+        let has_secrets = !self.config_dir.secrets.is_empty()
             || !given.is_empty()
             || !SecretReaders::new(&self.change.after).is_empty();
         let vault = if has_secrets {
@@ -154,7 +155,7 @@ impl Proposal {
         };
 
         let applied = AppliedDirectories::load(&connections.state).await;
-        let newly_listed = applied.newly_listed(&self.site, &self.snapshot);
+        let newly_listed = applied.newly_listed(&self.config_dir, &self.snapshot);
         let is_asked = !newly_listed.is_empty() && matches!(vault, VaultNames::Known(_));
         let staged = if is_asked { staged_names(&self.operator).await? } else { BTreeSet::new() };
 
@@ -170,7 +171,7 @@ impl Proposal {
 
         let archives = self.desired.archives(Some(&connections.mesh));
         let preview = Preview::new(&self.snapshot, &self.planned, archives).await;
-        let mut found = self.site.review(&preview, &self.change.after, &facts);
+        let mut found = self.config_dir.review(&preview, &self.change.after, &facts);
         found.warnings.extend(self.desired.warnings.iter().cloned());
         applied.review(&self.desired, &mut found);
         warn(&found.warnings);
@@ -198,33 +199,34 @@ impl Proposal {
         let effects = changes.map(|(name, is_deleted)| {
             let effect = readers.effect(name, is_deleted, &stored, preview);
             // `apply` adds a new value to the rollout that it starts for the module anyway.
-            let is_started = self.planned.get(module_of(name)).is_some_and(|module| module.is_started);
-            let joins_rollout = is_started && !is_deleted && stored.contains(name);
+            let starts_rollout =
+                self.planned.get(module_of(name)).is_some_and(|module| module.starts_rollout);
+            let joins_rollout = starts_rollout && !is_deleted && stored.contains(name);
             SecretPreview { staged: (effect.staged || joins_rollout) && !at_once, ..effect }
         });
         Ok(effects.collect())
     }
 
     /// What is declared but not in the directory.
-    fn kept(&self) -> Vec<Difference> {
+    fn leftovers(&self) -> Vec<Difference> {
         differences(&self.change.after, &self.desired.declared, &BTreeMap::new())
     }
 
     /// Refuses certain failures before anything is stored, and leftovers unless the operator keeps them.
-    async fn accept(&self, args: &ConfigDirArgs) -> Result<(), MeshError> {
+    async fn validate(&self, args: &ConfigDirArgs) -> Result<(), MeshError> {
         let (_, found) = self.review(self.change.given_secrets.clone()).await?;
-        found.accept()?;
+        found.warnings_unless_faulty()?;
 
-        self.operator.check_restored(&self.snapshot, &self.change, &self.planned).await?;
+        self.operator.check_restore_losses(&self.snapshot, &self.change, &self.planned).await?;
         if !args.no_prune {
-            refuse_leftovers(&self.kept())?;
+            refuse_leftovers(&self.leftovers())?;
         }
 
         self.operator.check_file_support(&self.snapshot, &self.change, &self.planned).await?;
-        self.operator.check_staging(&self.planned).await?;
+        self.operator.check_rollout_support(&self.planned).await?;
         if !args.now {
             let secrets: Vec<_> = self.change.given_secrets.iter().map(String::as_str).collect();
-            self.operator.check_secret_staging(&secrets).await?;
+            self.operator.check_secret_rollout_support(&secrets).await?;
         }
         Ok(())
     }
@@ -249,25 +251,26 @@ fn refuse_leftovers(leftovers: &[Difference]) -> Result<(), MeshError> {
 
 impl ConfigDirArgs {
     async fn open(&self, site_args: &SiteArgs, intent: Intent) -> Result<Proposal, MeshError> {
-        let site = ConfigDir::read(&self.dir)?;
+        let config_dir = ConfigDir::read(&self.dir)?;
         let members = read_members(site_args, &self.dir)?;
-        let operator = site_args.session(intent).await?;
+        let operator = site_args.connect_operator(intent).await?;
         if intent == Intent::Change {
             // The broker may have been restored, so `serve` first gets the chance to write back what it lost.
-            operator.catch_up().await?;
+            operator.recover_from_restore().await?;
         }
 
         let snapshot = operator.store.load().await?;
-        let desired =
-            site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
+        let desired = config_dir
+            .desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible)
+            .await?;
         let mut change = self.change(&desired, snapshot.declared());
         let planned =
             operator.plan(&mut change, &snapshot, desired.archives(Some(&operator.connections.mesh))).await?;
         change.check_readable(&snapshot, &planned)?;
-        Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
+        Ok(Proposal { operator, config_dir, desired, members, snapshot, change, planned })
     }
 
-    fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
+    fn change(&self, desired: &DirectoryDeclaration, current: DeclaredState) -> Change {
         let name = std::path::absolute(&self.dir)
             .ok()
             .and_then(|dir| Some(dir.file_name()?.to_string_lossy().into_owned()));
@@ -276,8 +279,7 @@ impl ConfigDirArgs {
         Change {
             origin: ChangeOrigin::Directory,
             after: desired.applied_to(current, self.prune),
-            // Machines get all that is declared for these modules, even where the declaration is unchanged.
-            whole: desired.modules(),
+            modules_given_in_full: desired.modules(),
             at_once: self.now,
             removal: self.removal.choice(),
             what,
@@ -301,7 +303,7 @@ async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
 }
 
 /// A line for each difference, with its number of machines in a second column.
-fn lines(found: &[Difference]) -> String {
+fn difference_lines(found: &[Difference]) -> String {
     let texts: Vec<_> = found.iter().map(|one| escaped(&one.to_string())).collect();
     let width = texts.iter().map(|text| text.chars().count()).max().unwrap_or_default().min(MAX_WIDTH);
 
@@ -318,7 +320,9 @@ fn lines(found: &[Difference]) -> String {
 }
 
 /// The message for each of these modules, whose revisions were rolled back before.
-fn rolled_back<'a>(modules: impl IntoIterator<Item = (&'a String, &'a ModuleChange)>) -> Vec<String> {
+fn rolled_back_messages<'a>(
+    modules: impl IntoIterator<Item = (&'a String, &'a ModuleChange)>,
+) -> Vec<String> {
     let mut messages = Vec::new();
     for (name, _) in modules {
         messages.push(format!(
@@ -341,7 +345,8 @@ impl ApplyArgs {
             return Ok(());
         }
 
-        let faults = rolled_back(modules.iter().filter(|(name, module)| was_rolled_back(name, module)));
+        let faults =
+            rolled_back_messages(modules.iter().filter(|(name, module)| was_rolled_back(name, module)));
         if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
     }
 }
@@ -373,16 +378,18 @@ pub(super) async fn diff(
     let found = differences(&before, &proposal.change.after, modules);
     let files = preview.changes(directory.removal.choice());
     let secrets = proposal.secret_effects(secrets, directory.now, &preview).await?;
-    let kept = proposal.kept();
-    let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
+    let leftovers = proposal.leftovers();
+    let rejected = rolled_back_messages(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
 
-    let is_same = found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.is_new);
-    let has_leftovers = !kept.is_empty() && !directory.no_prune;
-    let mut text = if is_same && !has_leftovers { "no changes\n".to_owned() } else { lines(&found) };
+    let is_same =
+        found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.needs_storing);
+    let has_leftovers = !leftovers.is_empty() && !directory.no_prune;
+    let mut text =
+        if is_same && !has_leftovers { "no changes\n".to_owned() } else { difference_lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
-        for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
+        for (name, module) in modules.iter().filter(|(_, module)| module.needs_storing) {
             text.push_str(&escaped(&format!(
                 "~ {name}: {} not in the declared state",
                 counted(module.changed.len(), "machine", "machines")
@@ -391,16 +398,16 @@ pub(super) async fn diff(
         }
     }
     text.extend(secrets.iter().map(describe_secret));
-    text.extend(kept.iter().map(|one| format!("{}  (only with --prune)\n", escaped(&one.to_string()))));
+    text.extend(leftovers.iter().map(|one| format!("{}  (only with --prune)\n", escaped(&one.to_string()))));
     text.push_str(&describe_files(&files));
 
     let value = json!({
-        "changes": found, "files": files, "only_with_prune": kept, "rolled_back": rejected,
+        "changes": found, "files": files, "only_with_prune": leftovers, "rolled_back": rejected,
         "faults": findings.faults, "warnings": findings.warnings, "missing": findings.missing,
         "earlier_jinja": earlier_jinja, "secrets": secrets,
     });
     print(out, directory.json, &value, &text);
-    findings.accept()?;
+    findings.warnings_unless_faulty()?;
     Ok(if *exit_code && (!is_same || has_leftovers) { Exit::Failure } else { Exit::Success })
 }
 
@@ -410,10 +417,10 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let mut proposal = directory.open(site_args, Intent::Change).await?;
     let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
     proposal.change.given_secrets.clone_from(&given_secrets);
-    proposal.accept(directory).await?;
+    proposal.validate(directory).await?;
 
-    let Proposal { operator, site, desired, members, snapshot, change, planned } = proposal;
-    let names = site.secrets.keys().chain(&given_secrets);
+    let Proposal { operator, config_dir, desired, members, snapshot, change, planned } = proposal;
+    let names = config_dir.secrets.keys().chain(&given_secrets);
     // The declaration notes which modules have secrets for groups, so that later changes of groups are
     // staged.
     let group_secrets = modules_with_group_secrets(names.map(String::as_str));
@@ -428,7 +435,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
         None => module.was_rolled_back,
     })?;
 
-    operator.prepare_for(&desired.declared, &desired.archives).await?;
+    operator.create_prerequisites(&desired.declared, &desired.archives).await?;
     let restored = operator.restore_members(&members).await?;
     if restored > 0 {
         warn([format!(
@@ -442,7 +449,6 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
         change.find_links(&snapshot, &planned, &given_secrets.iter().map(|name| module_of(name)).collect());
     let SentSecrets { names: new_secrets, staged: secrets, batches, secret_batches } =
         SentSecrets::send(&operator, values, &planned, &links.into_keys().collect(), directory.now).await?;
-    // The second part of a secret's name is its module.
     let with_new_secrets: BTreeSet<_> =
         new_secrets.iter().filter_map(|name| name.split('/').nth(1)).collect();
 
@@ -472,7 +478,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     };
     let mut done = operator.declare(edit, check).await?;
     roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
-    AppliedDirectories::record(&operator.connections.state, &site, &desired, &done.after).await;
+    AppliedDirectories::record(&operator.connections.state, &config_dir, &desired, &done.after).await;
 
     let found = std::mem::take(&mut last_attempt.lock().differences);
     print_applied(&done, &found, &new_secrets, directory.json, out);
@@ -489,7 +495,7 @@ async fn roll_out_secrets(
     operator: &Operator,
     secrets: &[StagedSecret],
     fingerprints: BTreeMap<&String, TextId>,
-    done: &mut Declared,
+    done: &mut ChangeOutcome,
 ) -> Result<(), MeshError> {
     let mut more = start_rollouts(operator, secrets).await?;
     // `declare` may already have started a rollout for the module.
@@ -499,23 +505,23 @@ async fn roll_out_secrets(
     for (name, fingerprint) in fingerprints {
         let started = done.rollouts.iter().find(|started| started.module == *name);
         let id = started.map(|started| started.rollout.id.as_str());
-        operator.note_fingerprint(name, id, fingerprint).await?;
+        operator.store_fingerprint(name, id, fingerprint).await?;
     }
     Ok(())
 }
 
 fn print_applied(
-    done: &Declared,
+    done: &ChangeOutcome,
     found: &[Difference],
     new_secrets: &BTreeSet<String>,
     is_json: bool,
     out: &mut Out,
 ) {
-    let (summary, mut value) = describe(done, true);
+    let (summary, mut value) = describe_change(done, true);
     value.insert("changes".to_owned(), json!(found));
     value.insert("secrets".to_owned(), json!(new_secrets));
 
-    let mut text = lines(found);
+    let mut text = difference_lines(found);
     text.extend(new_secrets.iter().map(|name| format!("~ secret {}\n", escaped(name))));
     text.push_str(&summary);
     if text.is_empty() {
@@ -529,8 +535,8 @@ fn print_applied(
 async fn wait(
     operator: &Operator,
     args: &ApplyArgs,
-    desired: &Desired,
-    done: &Declared,
+    desired: &DirectoryDeclaration,
+    done: &ChangeOutcome,
     out: &mut Out,
 ) -> CommandResult {
     let modules = desired.modules();
@@ -542,13 +548,13 @@ async fn wait(
     }
 
     // If nothing has changed, an earlier `apply` may not have arrived, so all of the directory's modules
-    // count. So they do with secrets, which can affect machines that `changed` doesn't list.
-    let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
+    // count. They also count if secrets were set, which can affect machines that `changed` doesn't list.
+    let checks_all_modules = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
     let arrival = Arrival {
         done,
         has_unstaged_secrets: !args.secrets.is_empty() && done.rollouts.is_empty(),
-        modules: if is_whole { modules } else { BTreeSet::new() },
-        is_pruned: is_whole && args.directory.prune,
+        modules: if checks_all_modules { modules } else { BTreeSet::new() },
+        is_pruned: checks_all_modules && args.directory.prune,
         allows_offline: args.allow_offline,
         unchecked: args.unchecked,
         timeout: args.timeout,
@@ -573,7 +579,7 @@ pub(super) async fn export(
     }
 
     let earlier = read_members(site_args, dir)?;
-    let operator = site_args.reader().await?;
+    let operator = site_args.connect_to_read().await?;
     operator.wait_for_serve().await?;
 
     let mut files = if *only_members { BTreeMap::new() } else { declaration_files(&operator).await? };
@@ -608,7 +614,7 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
     // Applying the same declaration again shows which machines don't have what is declared.
     let same = Change {
         after: snapshot.declared(),
-        whole: snapshot.modules.keys().cloned().collect(),
+        modules_given_in_full: snapshot.modules.keys().cloned().collect(),
         ..Change::default()
     };
     for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
@@ -621,7 +627,7 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
 
     let readers = SecretReaders::new(&same.after);
     // Only the modules' own secrets are exported, and of those only the names that some machine reads.
-    let is_used = |name: &String| name.starts_with("own/") && readers.fault(name).is_none();
+    let is_used = |name: &String| name.starts_with("own/") && readers.why_unused(name).is_none();
     let secrets = secrets.into_iter().flatten().filter(is_used).collect();
     crate::operator::config_dir::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await
 }

@@ -14,7 +14,7 @@ use crate::error::MeshError;
 /// Each variant has the message for the operator.
 pub(super) enum Ambiguity {
     /// A word such as `no`, which is stored as text.
-    Denial(String),
+    FalseWord(String),
     /// A number such as `1.10`.
     Spelling(String),
 }
@@ -27,14 +27,13 @@ impl Ambiguity {
         }
 
         let what = format!("`{argument}` would count as true in Jinja templates: write false, or {as_text}");
-        (Scalar::of(argument) == Scalar::Bool(false)).then_some(Self::Denial(what))
+        (Scalar::of(argument) == Scalar::Bool(false)).then_some(Self::FalseWord(what))
     }
 
-    /// Returns a warning, unless the module is known to have only other templates. If it is known to have
-    /// Jinja templates, a denial is refused.
+    /// Returns a warning, unless the module is known to have no Jinja templates. If it is known to have some,
+    /// a word such as `no` is refused.
     pub(super) fn check(self, declared: &DeclaredState, module: &str) -> Result<Option<String>, MeshError> {
-        // The setting `PLAN` has the module's assignments, which describe its files. Without one, nothing is
-        // known about its templates yet.
+        // Without an assignment, nothing is known about the module's templates yet.
         let has_jinja = declared.values.get(&ModuleSetting::new(module, PLAN)).map(|assignments| {
             let mut plans = assignments.values().filter_map(|text| read_plan(text));
             plans.any(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
@@ -42,8 +41,8 @@ impl Ambiguity {
 
         match (self, has_jinja) {
             (_, Some(false)) => Ok(None),
-            (Self::Denial(what), Some(true)) => Err(MeshError::refused(what)),
-            (Self::Denial(what) | Self::Spelling(what), _) => Ok(Some(what)),
+            (Self::FalseWord(what), Some(true)) => Err(MeshError::refused(what)),
+            (Self::FalseWord(what) | Self::Spelling(what), _) => Ok(Some(what)),
         }
     }
 }

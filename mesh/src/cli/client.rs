@@ -15,7 +15,9 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::stamp;
 
 use super::site::fail;
-use crate::cli::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
+use crate::cli::daemon::{
+    MetricsServer, print_error, run_until_stopped, start_systemd_reporter, systemd_credential,
+};
 use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
 
@@ -102,7 +104,7 @@ fn print(found: Result<String, NodeError>, out: &mut Out) -> Exit {
             out.text(&format!("{text}\n"));
             Exit::Success
         }
-        Err(error) => failed(&error),
+        Err(error) => print_error(&error),
     }
 }
 
@@ -125,7 +127,7 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
 
     let metrics = match NodeMetrics::new() {
         Ok(metrics) => metrics,
-        Err(error) => return failed(&error),
+        Err(error) => return print_error(&error),
     };
     let bind = |address: &str| MetricsServer::bind(address, |registry| metrics.register(registry));
     let server = match args.metrics.as_deref().map(bind).transpose() {
@@ -137,7 +139,7 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
     let mut reporter = None;
     let on_start = |running: Running| {
         let client = running.clone();
-        reporter = watched(running.heartbeat(), move || systemd_status(client.modules()));
+        reporter = start_systemd_reporter(running.heartbeat(), move || systemd_status(client.modules()));
         if let Some((server, ())) = server {
             server.serve(move || running.refresh_metrics());
         }
@@ -147,7 +149,7 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
     let work =
         |stop| service::run(settings, metrics, Arc::new(quartermaster_common::clock::now), on_start, stop);
     let exit_code = |error: &NodeError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
-    let exit = serve(log, Some(&host), work, exit_code);
+    let exit = run_until_stopped(log, Some(&host), work, exit_code);
     drop(reporter);
     exit
 }
@@ -191,12 +193,12 @@ pub(super) fn status(args: &NodeStatusArgs, out: &mut Out) -> Exit {
 
     let mut status = match reply {
         Ok(status) => status,
-        Err(error) => return failed(&error),
+        Err(error) => return print_error(&error),
     };
 
     if let Some(module) = &args.module {
         if !status.modules.contains_key(module) {
-            return fail(&unknown(module, &status));
+            return fail(&unknown_module_message(module, &status));
         }
         status.modules.retain(|name, _| name == module);
     }
@@ -231,9 +233,7 @@ fn is_done(module: &ModuleStatus) -> bool {
     ["applied", "unplanned"].contains(&module.state.as_str())
 }
 
-/// Returns the message for a module that the machine doesn't have. It suggests a similar name, if there is
-/// one.
-fn unknown(module: &str, status: &Status) -> String {
+fn unknown_module_message(module: &str, status: &Status) -> String {
     let meant = hint(near(module, status.modules.keys().map(String::as_str)).map(shown));
     format!("{} has no module `{}`{meant}", shown(&status.node), shown(module))
 }

@@ -22,9 +22,9 @@ use super::site::fail;
 
 /// Runs a program until it ends or receives a stop signal. `work` gets a future that resolves on the signal.
 ///
-/// `host` is added to all log lines. It also notifies systemd that the program is stopping; [`watched`] sends
-/// the other notifications.
-pub(super) fn serve<F, E>(
+/// `host` is added to all log lines. It also notifies systemd that the program is stopping;
+/// [`start_systemd_reporter`] sends the other notifications.
+pub(super) fn run_until_stopped<F, E>(
     log: &LogArgs,
     host: Option<&str>,
     work: impl FnOnce(std::pin::Pin<Box<dyn Future<Output = ()>>>) -> F,
@@ -48,7 +48,7 @@ where
         };
 
         work(Box::pin(stop)).await.map_err(|error| {
-            failed(&error);
+            print_error(&error);
             exit(&error)
         })
     });
@@ -63,7 +63,7 @@ where
 /// is dropped.
 ///
 /// `status` must not block.
-pub(super) fn watched(
+pub(super) fn start_systemd_reporter(
     heartbeat: Heartbeat,
     status: impl FnMut() -> String + Send + 'static,
 ) -> Option<StatusReporter> {
@@ -82,13 +82,13 @@ pub(super) fn systemd_credential(name: &str) -> Option<PathBuf> {
 }
 
 /// Prints an error with its causes.
-pub(super) fn failed(error: &dyn std::error::Error) -> Exit {
+pub(super) fn print_error(error: &dyn std::error::Error) -> Exit {
     fail(&plain_text(&causes(error), false))
 }
 
-/// Like [`failed`], for an error that a restart doesn't fix.
-pub(super) fn misconfigured(error: &dyn std::error::Error) -> Exit {
-    failed(error);
+/// Like [`print_error`], for an error that a restart doesn't fix.
+pub(super) fn print_config_error(error: &dyn std::error::Error) -> Exit {
+    print_error(error);
     Exit::Config
 }
 

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::site::{escaped, fail, print};
 use crate::broker::ConnectionSettings;
-use crate::cli::daemon::{MetricsServer, failed, serve, watched};
+use crate::cli::daemon::{MetricsServer, print_error, run_until_stopped, start_systemd_reporter};
 use crate::engine::database::read_edit;
 use crate::engine::service::{
     self, DATABASE_FILE, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus, PlanSource,
@@ -112,12 +112,12 @@ pub(super) fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
         if let Some(server) = server {
             server.serve(|| {});
         }
-        reporter = watched(running.heartbeat(), move || systemd_status(running.modules()));
+        reporter = start_systemd_reporter(running.heartbeat(), move || systemd_status(running.modules()));
     };
 
     let host = settings.node.clone();
     let exit_code = |error: &EngineError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
-    let exit = serve(log, Some(&host), |stop| service::run(settings, on_start, stop), exit_code);
+    let exit = run_until_stopped(log, Some(&host), |stop| service::run(settings, on_start, stop), exit_code);
     drop(reporter);
     exit
 }
@@ -137,22 +137,22 @@ fn overwritten(state: &Path, path: &str, out: &mut Out) -> Exit {
             escaped(path),
             state.display()
         )),
-        Err(source) => failed(&EngineError::File { path: state.display().to_string(), source }),
+        Err(source) => print_error(&EngineError::File { path: state.display().to_string(), source }),
     }
 }
 
 fn status(state: &Path, json: bool, out: &mut Out) -> Exit {
     let status = match EngineStatus::read(state) {
         Ok(status) => status,
-        Err(error) => return failed(&error),
+        Err(error) => return print_error(&error),
     };
 
-    print(out, json, &for_scripts(&status), &for_people(&status));
+    print(out, json, &status_json(&status), &status_text(&status));
     Exit::Success
 }
 
-/// Contains everything that `for_people` prints.
-fn for_scripts(status: &EngineStatus) -> serde_json::Value {
+/// Contains everything that `status_text` prints.
+fn status_json(status: &EngineStatus) -> serde_json::Value {
     let removed: Vec<_> = status
         .removed
         .iter()
@@ -163,7 +163,7 @@ fn for_scripts(status: &EngineStatus) -> serde_json::Value {
     })
 }
 
-fn for_people(status: &EngineStatus) -> String {
+fn status_text(status: &EngineStatus) -> String {
     let mut lines = vec![format!("engine of {}", status.node)];
     for (name, module) in &status.modules {
         let declared = match (module.declared, module.readable) {
@@ -213,7 +213,7 @@ mod tests {
             unreadable: vec!["files /etc/x: unknown variant".to_owned()],
         };
         assert_eq!(
-            for_people(&status),
+            status_text(&status),
             "engine of web1\n  forge: declared, 1 file, 1 service to restart or reload\n    \
              /etc/forge/app.ini\n  removed: /etc/old (hub)\n  unreadable row in the engine's database: \
              files /etc/x: unknown variant\n"
@@ -221,7 +221,7 @@ mod tests {
         let module = json!({"revision": 0, "declared": true, "readable": true, "files": ["/etc/forge/app.ini"], "owed": 1});
         let removed = json!([{"path": "/etc/old", "module": "hub", "how": "removed"}]);
         assert_eq!(
-            for_scripts(&status),
+            status_json(&status),
             json!({
                 "node": "web1",
                 "modules": {"forge": module},

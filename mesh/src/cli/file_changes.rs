@@ -56,9 +56,6 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
 }
 
 /// Says what happens to a file, and on which machines.
-///
-/// `Create` is for a path that is new in the plans, where the machine may have a file of its own. `Change`
-/// starts from known content. With `Write` that is unknown, for example because the module has failed.
 fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     let verb = match (effect.action, effect.owner_at_runtime) {
         (FileAction::Leave, _) => "stop managing",
@@ -71,9 +68,7 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
             "delete if empty, or restore the owner and mode of, the directory"
         }
         (_, Ownership::Directory) => "create or adjust the directory",
-        // The file becomes a seed. If it was one earlier, it gets back what it had then.
         (FileAction::Revert, _) => "restore, if it was a seed file before,",
-        // `Keep` means that the text of a seed changes, which leaves an existing file alone.
         (FileAction::Create | FileAction::Write | FileAction::Keep, Ownership::Seed) => {
             "create, unless it exists,"
         }
@@ -94,18 +89,16 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     if (effect.action, effect.owner_at_runtime) == (FileAction::Delete, Ownership::Owned) {
         notes.push("needs --restore or --keep-files unless the mesh created all removed files");
     }
-    // A machine writes none of a module's files while a template lacks a value or has an error.
     if effect.waits {
         notes.push("only when all files of the module can be rendered");
     }
-    // The diff was made with dummy values for values that only machines know, such as secrets.
     if !effect.exact && effect.diff.is_some() {
         notes.push("rendered with dummy values, so the real content may differ");
     }
     format!("{verb} {} on {} ({})", effect.path, machine_names(machines), notes.join("; "))
 }
 
-/// The whole text with a final line break, and without characters that a terminal would obey.
+/// The whole text with a final line break, and without control characters for the terminal.
 pub(super) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {

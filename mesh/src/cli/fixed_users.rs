@@ -3,8 +3,8 @@
 //! This kind of mesh has neither groups nor rollouts, so commands that need them are refused. `own_broker`
 //! implements [`Mesh`] for the other kind.
 //!
-//! An assignment is written with the account `Controller`. `guard_direct` renders the machine's files in memory, to
-//! warn of what a change would break.
+//! An assignment is written with the account `Controller`. `check_direct_write` renders the machine's files
+//! in memory, to warn of what a change would break.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,7 +28,7 @@ use crate::broker::entries::read_entries;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::preview::guard_direct;
+use crate::operator::preview::check_direct_write;
 use crate::operator::{
     AssignResult, OwnBroker, Selection, Site, assign_with, assigned_plans, check_assignment, needs,
     remove_assignment, set_config, unset_config,
@@ -62,14 +62,18 @@ impl Mesh for FixedUsersMesh<'_> {
             let (value, _) = check_assignment(&connection, &site.signer()?, &order).await?;
             let setting = ModuleSetting::new(&order.module, PLAN);
             warn(
-                guard_direct(&connection, &order.node, &setting, Some(&String::from_utf8_lossy(&value)))
-                    .await?,
+                check_direct_write(
+                    &connection,
+                    &order.node,
+                    &setting,
+                    Some(&String::from_utf8_lossy(&value)),
+                )
+                .await?,
             );
 
-            let AssignResult { serial, revision, digest, unserved, warnings, .. } =
+            let AssignResult { serial, revision, digest, missing_providers, warnings, .. } =
                 assign_with(&connection, &site.signer()?, &order, change.removal).await?;
-            // `unserved` names the services that the module needs, but that no assigned module provides yet.
-            warn(unserved.iter().chain(&warnings));
+            warn(missing_providers.iter().chain(&warnings));
 
             let digest = digest.map(|digest| digest.to_string());
             let value = json!({
@@ -135,7 +139,10 @@ impl Mesh for FixedUsersMesh<'_> {
             match self.site_args.connect(&Account::Controller).await {
                 Ok((_, connection)) => {
                     let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
-                    warn(guard_direct(&connection, node, &setting, value.as_ref().map(Json::get)).await?);
+                    warn(
+                        check_direct_write(&connection, node, &setting, value.as_ref().map(Json::get))
+                            .await?,
+                    );
                 }
                 Err(error) => warn([format!("the change could not be validated: {error}")]),
             }
@@ -184,7 +191,6 @@ impl Mesh for FixedUsersMesh<'_> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Completes the sentence about a machine that `remove` doesn't know.
     fn unknown_machine(&self) -> &'static str {
         "has no accounts"
     }
@@ -193,9 +199,14 @@ impl Mesh for FixedUsersMesh<'_> {
         Some(format!("reload {} in the broker (nats-server --signal reload)", configuration.display()))
     }
 
-    /// Would ask the machines for the present state of their modules, but here no account may do that. This
-    /// kind of mesh has no `status`, so the brokers' certificates are checked here.
-    fn present<'a>(&'a self, _: &'a Selection, _: BTreeSet<String>, _: bool) -> MeshFuture<'a, Findings> {
+    /// No account may ask the machines here. This kind of mesh has no `status`, so the brokers' certificates
+    /// are checked instead.
+    fn poll_findings<'a>(
+        &'a self,
+        _: &'a Selection,
+        _: BTreeSet<String>,
+        _: bool,
+    ) -> MeshFuture<'a, Findings> {
         Box::pin(async move {
             if Site::open(&self.site_args.site)?.settings()?.broker_ca.is_some()
                 && let Some(certificates) = self.site_args.connect(&Account::Controller).await?.1.certificates

@@ -14,14 +14,14 @@ use quartermaster_mesh_proto::is_bucket_name;
 use quartermaster_mesh_proto::join::NamePattern;
 use serde_json::{Map, Value, json};
 
-use super::arrival::{UncheckedArgs, follow_active};
+use super::arrival::{UncheckedArgs, wait_for_single_change};
 use super::removal::RemovalArgs;
 use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
-use crate::operator::preview::doubtful_machines;
+use crate::operator::preview::machine_name_warnings;
 use crate::operator::{
-    Change, ChangeOrigin, Declared, Operator, Removal, StartedRollout, check_names, unused_values,
+    Change, ChangeOrigin, ChangeOutcome, Operator, Removal, StartedRollout, check_names, unused_values,
 };
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -88,12 +88,12 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
         GroupCommand::List { json } => return list_groups(site_args, *json, out).await,
     };
 
-    let operator = site_args.operator().await?;
+    let operator = site_args.connect_to_change().await?;
     let done = operator.declare(|declared| edit_group(declared, command, args), |_| Ok(())).await?;
 
     let size = done.after.groups.get(&args.group).map_or(0, |group| group.machines.len());
     let heading = format!("{} has {}\n", args.group, counted(size, "machine", "machines"));
-    finish(&operator, &args.group, &heading, &done, &args.change, out).await
+    print_and_wait(&operator, &args.group, &heading, &done, &args.change, out).await
 }
 
 fn edit_group(
@@ -116,7 +116,7 @@ fn edit_group(
                 let assigned = after
                     .values
                     .iter()
-                    .filter(|(one, values)| one.config.is_none() && values.contains_key(&args.group));
+                    .filter(|(one, values)| one.is_plan() && values.contains_key(&args.group));
                 named.extend(assigned.map(|(setting, _)| (setting.clone(), node.clone())));
             }
         }
@@ -142,17 +142,15 @@ fn edit_group(
 }
 
 async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let declared = site_args.reader().await?.store.load().await?.declared();
+    let declared = site_args.connect_to_read().await?.store.load().await?.declared();
     let named = declared.ordered_groups().into_iter().filter(|(name, _)| *name != ALL);
     let groups = named.map(|(name, group)| (name.as_str(), Some(group.priority))).chain([(ALL, None)]);
 
     let mut table = table(&["group", "priority", "machines", "modules"]);
     let mut rows = Vec::new();
     for (name, priority) in groups {
-        let assigned = declared
-            .values
-            .iter()
-            .filter(|(setting, values)| setting.config.is_none() && values.contains_key(name));
+        let assigned =
+            declared.values.iter().filter(|(setting, values)| setting.is_plan() && values.contains_key(name));
         let modules: Vec<_> = assigned.map(|(setting, _)| setting.module.as_str()).collect();
         let machines = declared.machines(name);
 
@@ -181,7 +179,7 @@ pub(super) async fn change_value(
     check_names(target, &setting.module)?;
     setting.key(target)?;
 
-    let is_unassigned = setting.config.is_none() && value.is_none();
+    let is_unassigned = setting.is_plan() && value.is_none();
     let origin = if is_unassigned { ChangeOrigin::Unassign } else { ChangeOrigin::Edit };
 
     let edit = |mut after: DeclaredState| {
@@ -196,7 +194,7 @@ pub(super) async fn change_value(
             Some(name) => format!("config {name} of {target}"),
             None => format!("assignment of {target}"),
         };
-        // The target's machines get a `named` setting even if it was declared before.
+        // The target's machines get the setting even if it was declared before.
         let named = [(setting.clone(), target.to_owned())].into();
         Ok(Change {
             origin,
@@ -214,7 +212,7 @@ pub(super) async fn change_value(
         let connection = Some(&operator.connections.mesh);
         warn(unused_values(connection, &done.after, [&setting], &BTreeMap::new()).await);
     }
-    finish(operator, target, "", &done, args, out).await
+    print_and_wait(operator, target, "", &done, args, out).await
 }
 
 fn check_group_exists(declared: &DeclaredState, target: &str) -> Result<(), MeshError> {
@@ -222,9 +220,9 @@ fn check_group_exists(declared: &DeclaredState, target: &str) -> Result<(), Mesh
         return Ok(());
     }
 
-    let like = hint(near(target, declared.groups.keys().map(String::as_str)));
+    let suggestion = hint(near(target, declared.groups.keys().map(String::as_str)));
     Err(MeshError::refused(format!(
-        "there is no group {target}: create it with `quartermaster-mesh group add GROUP NODE`{like}"
+        "there is no group {target}: create it with `quartermaster-mesh group add GROUP NODE`{suggestion}"
     )))
 }
 
@@ -250,8 +248,8 @@ fn check_removal(
     }
 }
 
-/// What a change has done, as text and as the members `updated` and `rollouts`.
-pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<String, Value>) {
+/// What a change has done, as text and as the JSON fields `updated` and `rollouts`.
+pub(super) fn describe_change(done: &ChangeOutcome, has_heading: bool) -> (String, Map<String, Value>) {
     let mut lines = Vec::new();
     let has_other_output = has_heading || !done.rollouts.is_empty();
     if !done.updated.is_empty() || !has_other_output {
@@ -287,26 +285,25 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));
     }
 
-    let mut members = Map::new();
-    members.insert("updated".to_owned(), json!(done.updated));
-    members.insert("rollouts".to_owned(), rollouts.into());
-    (lines.concat(), members)
+    let mut fields = Map::new();
+    fields.insert("updated".to_owned(), json!(done.updated));
+    fields.insert("rollouts".to_owned(), rollouts.into());
+    (lines.concat(), fields)
 }
 
 /// Prints the warnings and the result of a change, and waits for it if `--wait` is given.
-async fn finish(
+async fn print_and_wait(
     operator: &Operator,
     target: &str,
     heading: &str,
-    done: &Declared,
+    done: &ChangeOutcome,
     args: &ChangeArgs,
     out: &mut Out,
 ) -> CommandResult {
     warn(&done.warnings);
-    // This warns if the target looks like a misspelled machine.
-    warn(doubtful_machines(&done.after, &BTreeSet::new(), |node| node == target));
+    warn(machine_name_warnings(&done.after, &BTreeSet::new(), |node| node == target));
 
-    let (text, mut value) = describe(done, !heading.is_empty());
+    let (text, mut value) = describe_change(done, !heading.is_empty());
     value.insert("target".to_owned(), target.into());
     print(out, args.json, &value.into(), &format!("{heading}{text}"));
 
@@ -314,5 +311,5 @@ async fn finish(
         return Ok(Exit::Success);
     }
     // A command that is repeated waits for the rollout that the first one has started.
-    follow_active(operator, done, done.changed.keys(), args.unchecked, args.json, out).await
+    wait_for_single_change(operator, done, done.changed.keys(), args.unchecked, args.json, out).await
 }

@@ -22,13 +22,13 @@ use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::broker::is_local;
 use crate::broker::request::stream_config;
 use crate::control::members::AccessList;
-use crate::control::state::{Scope, deliver};
+use crate::control::state::{EntryScope, deliver};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
     BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, MeshKind, OwnBroker, PreparedStore,
-    SignedAgain, Site, TlsRequest, User, configuration, prepare, prepare_service, register, restore_copies,
-    sign_again,
+    SignedAgain, Site, TlsRequest, User, configuration, create_missing_stores, prepare, register,
+    restore_copies, sign_again,
 };
 
 #[derive(Debug, Clone, clap::Args)]
@@ -80,11 +80,11 @@ pub struct InitArgs {
 
 /// Refuses options that would change the kind of a mesh without `--switch-to`, or that contradict it.
 fn check_kind(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<(), MeshError> {
-    let has_own_options = args.broker.is_some() || args.trust != JoinTrust::default();
+    let has_own_broker_options = args.broker.is_some() || args.trust != JoinTrust::default();
     let knows_own_broker = args.broker.is_some() || site.settings()?.broker.is_some();
 
     let refusal = match (args.switch_to, site.kind()?) {
-        (Some(MeshKind::FixedUsers), _) if has_own_options || site_args.servers.is_none() => {
+        (Some(MeshKind::FixedUsers), _) if has_own_broker_options || site_args.servers.is_none() => {
             "--switch-to fixed-users needs --server, and cannot be used with --broker, --issuer or --ca"
         }
         (None, Some(MeshKind::FixedUsers)) if args.broker.is_some() => {
@@ -117,12 +117,12 @@ async fn is_set_up(site_args: &SiteArgs) -> bool {
 #[derive(Clone, Copy)]
 struct SavedOptions {
     /// The mesh's own brokers are new, or have other addresses.
-    has_moved: bool,
+    has_new_brokers: bool,
     certificate: CertificateChange,
 }
 
 /// Saves the options in the directory, and brings the brokers' certificate up to date.
-async fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<SavedOptions, MeshError> {
+async fn save_options(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<SavedOptions, MeshError> {
     let before = site.settings()?;
     let mut settings = before.clone();
     let kind = site.kind()?;
@@ -130,21 +130,21 @@ async fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<
     let mut is_switch = args.switch_to.is_some();
     if args.broker.is_some() && settings.broker.is_none() {
         // A mesh that returns to its own broker keeps the keys that it had revoked there, and its CA.
-        let former = site.former_settings()?;
-        is_new = former.broker.is_none() && kind != Some(MeshKind::OwnBroker);
-        is_switch &= former.broker.is_none();
-        settings.broker = Some(former.broker.unwrap_or_default());
-        settings.broker_ca = former.broker_ca.or(settings.broker_ca);
+        let previous = site.former_settings()?;
+        is_new = previous.broker.is_none() && kind != Some(MeshKind::OwnBroker);
+        is_switch &= previous.broker.is_none();
+        settings.broker = Some(previous.broker.unwrap_or_default());
+        settings.broker_ca = previous.broker_ca.or(settings.broker_ca);
     }
 
     let needs_own_broker = args.trust != JoinTrust::default()
         || args.replace_service_keys
         || args.replace_controller_key
         || args.retire_controller_key;
-    if let Some(own) = &mut settings.broker {
+    if let Some(broker_settings) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
         if args.trust != JoinTrust::default() {
-            own.trust = args.trust.clone();
+            broker_settings.trust = args.trust.clone();
         }
     } else if needs_own_broker {
         return Err(MeshError::refused(
@@ -158,21 +158,23 @@ async fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<
     let request = TlsRequest { servers: servers.as_deref(), is_new, is_switch };
     let certificate = site.prepare_tls(&mut settings, &request, now()).await?;
 
-    let has_moved = args.broker.is_some() && (before.broker.is_none() || settings.servers != before.servers);
-    if let Some(own) = &mut settings.broker {
-        let is_cluster = has_moved
+    let has_new_brokers =
+        args.broker.is_some() && (before.broker.is_none() || settings.servers != before.servers);
+    if let Some(broker_settings) = &mut settings.broker {
+        let is_cluster = has_new_brokers
             && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
         let default_replicas = if is_cluster { 3 } else { 1 };
-        own.replicas = own.replicas.max(args.replicas.map_or(default_replicas, usize::from));
+        broker_settings.replicas =
+            broker_settings.replicas.max(args.replicas.map_or(default_replicas, usize::from));
     }
 
     settings.box_key = args.box_key.clone().or(settings.box_key);
-    site.remember(&settings)?;
-    Ok(SavedOptions { has_moved, certificate })
+    site.save_settings(&settings)?;
+    Ok(SavedOptions { has_new_brokers, certificate })
 }
 
 /// Says what the brokers and machines need after a change of the certificate.
-fn announce(change: CertificateChange) {
+fn announce_certificate_change(change: CertificateChange) {
     let files = format!("{BROKER_CERTIFICATE}, {BROKER_KEY} and {CA_CERTIFICATE}");
     match change {
         CertificateChange::Unchanged => {}
@@ -192,7 +194,7 @@ fn announce(change: CertificateChange) {
 }
 
 async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
-    let mut operator = site_args.operator().await?;
+    let mut operator = site_args.connect_to_change().await?;
     let (pin, next) = if args.replace_controller_key {
         let pin = operator.announce_key().await?;
         let next = "the machines are now fetching the new key; when they have it, run \
@@ -212,25 +214,25 @@ async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut 
     Ok(Exit::Success)
 }
 
-/// Brings the mesh's own broker up to date. Returns its buckets, and the key for deposits if the registry
+/// Brings the mesh's own broker up to date. Returns its buckets, and the vault's public key if the registry
 /// needs it.
 async fn update_own_broker(
     site_args: &SiteArgs,
     args: &InitArgs,
 ) -> Result<(Vec<PreparedStore>, Option<String>), MeshError> {
-    let mut operator = site_args.operator().await?;
+    let mut operator = site_args.connect_to_change().await?;
     // If the broker was restored from a backup, let `serve` write back what was lost before building on it.
-    operator.catch_up().await?;
+    operator.recover_from_restore().await?;
 
-    let stores = prepare_service(&operator.connections, operator.broker.settings.replicas).await?;
+    let stores = create_missing_stores(&operator.connections, operator.broker.settings.replicas).await?;
     // Write back the templates, the registry and the machines' entries, in case the broker has lost them.
     restore_copies(&operator.connections.mesh, &operator.store).await?;
     for module in operator.store.load().await?.modules.keys() {
-        deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
+        deliver(&operator.connections, &operator.store, module, &EntryScope::default()).await?;
     }
 
     // The directory's key must not replace one in the registry, which another operator may have changed.
-    let box_key = args.box_key.clone().or(operator.missing_box_key().await?);
+    let box_key = args.box_key.clone().or(operator.box_key_unless_registered().await?);
     let update = |list: &mut AccessList| {
         if args.replace_service_keys {
             // The keys of `serve` are derived from this number.
@@ -251,15 +253,15 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         site.leave_own_broker()?;
     }
 
-    let SavedOptions { has_moved, certificate } = remember(&site, site_args, args).await?;
-    announce(certificate);
+    let SavedOptions { has_new_brokers, certificate } = save_options(&site, site_args, args).await?;
+    announce_certificate_change(certificate);
     if args.replace_controller_key || args.retire_controller_key {
         return change_controller_key(site_args, args, out).await;
     }
 
     let settings = site.settings()?;
     let broker = site.write_broker()?;
-    let own = OwnBroker::open(&site)?;
+    let own_broker = OwnBroker::open(&site)?;
     let signer = site.signer()?;
     let output = InitOutput {
         site: &site_args.site,
@@ -270,16 +272,16 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
     // A broker at a new address must first be started with the files that were just written.
     let lacks_files = match certificate {
         CertificateChange::Created => has_new_keys,
-        CertificateChange::Replaced => own.is_some(),
+        CertificateChange::Replaced => own_broker.is_some(),
         CertificateChange::Unchanged | CertificateChange::Renewed => false,
     };
-    if settings.servers.is_none() || has_moved || lacks_files {
-        output.print_next_step(own.as_ref(), out);
+    if settings.servers.is_none() || has_new_brokers || lacks_files {
+        output.print_next_step(own_broker.as_ref(), out);
         return Ok(Exit::Success);
     }
 
     let own_stores =
-        if own.is_some() { Some(Box::pin(update_own_broker(site_args, args)).await?) } else { None };
+        if own_broker.is_some() { Some(Box::pin(update_own_broker(site_args, args)).await?) } else { None };
     let (_, connection) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
         // On the first run, the broker's configuration doesn't include the new keys yet.
         if matches!(error, MeshError::Unreachable { .. } | MeshError::CredentialsRefused { .. }) {
@@ -332,8 +334,8 @@ impl InitOutput<'_> {
     }
 
     /// Says how to get a broker running with the files that were just written.
-    fn print_next_step(&self, own: Option<&OwnBroker>, out: &mut Out) {
-        for file in own.map_or_default(OwnBroker::outdated_configurations) {
+    fn print_next_step(&self, own_broker: Option<&OwnBroker>, out: &mut Out) {
+        for file in own_broker.map_or_default(OwnBroker::outdated_configurations) {
             warn([format!(
                 "{} lacks an address or the TLS settings for the other brokers of the cluster: add them, or \
                  delete the file and run `init` again",
@@ -341,8 +343,8 @@ impl InitOutput<'_> {
             )]);
         }
 
-        let files = own.map_or_default(OwnBroker::configurations);
-        let next = if own.is_some() {
+        let files = own_broker.map_or_default(OwnBroker::configurations);
+        let next = if own_broker.is_some() {
             let commands: Vec<_> = files
                 .iter()
                 .map(|file| format!("`nats-server -c {}`", quoted(&file.to_string_lossy())))

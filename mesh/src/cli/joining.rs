@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::daemon::failed;
+use super::daemon::print_error;
 use super::site::{CommandResult, SiteArgs, escaped, fail};
 use crate::error::MeshError;
 use crate::join::{InvitationToken, JoinSettings, MeshAddress};
@@ -119,7 +119,7 @@ pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> Comma
     if args.run {
         return match Box::pin(run_machine(&settings, dir)).await {
             Ok(()) => Ok(Exit::Success),
-            Err(error) => Ok(failed(&*error)),
+            Err(error) => Ok(print_error(&*error)),
         };
     }
 
@@ -167,7 +167,7 @@ pub struct AcceptArgs {
 
 pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
     let _lock = Site::open(&site_args.site)?.lock()?;
-    let key = Box::pin(site_args.operator().await?.accept(&args.node, args.key)).await?;
+    let key = Box::pin(site_args.connect_to_change().await?.accept(&args.node, args.key)).await?;
     out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
     Ok(Exit::Success)
 }

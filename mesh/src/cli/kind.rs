@@ -68,7 +68,7 @@ pub(super) trait Mesh {
     fn next_step(&self, configuration: &Path) -> Option<String>;
 
     /// Asks these machines, and with `with_members` all that have joined, about the selected modules.
-    fn present<'a>(
+    fn poll_findings<'a>(
         &'a self,
         selection: &'a Selection,
         nodes: BTreeSet<String>,

@@ -94,7 +94,7 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     };
 
     let mut changed = Vec::new();
-    let mut owners = Vec::new();
+    let mut changed_nodes = Vec::new();
     let known = site.accounts()?;
     for node in &nodes {
         // A member has no keys in the directory. `revoke` removes it below.
@@ -102,7 +102,7 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
             continue;
         }
         changed.extend(change_accounts(&site, node, command)?);
-        owners.push(node);
+        changed_nodes.push(node);
     }
 
     let broker = site.write_broker()?;
@@ -125,8 +125,8 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     }
 
     // The keys have changed even if the vault fails, so its error comes after the result.
-    let stored = owners.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
-    show(&site, args, &changed, &removed, &broker, out);
+    let stored = changed_nodes.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
+    print_accounts(&site, args, &changed, &removed, &broker, out);
     if matches!(command, MachineCommand::Rotate(_)) && !args.json {
         out.text(&format!("next: copy these files to {}\n", escaped(&args.node)));
     }
@@ -168,7 +168,7 @@ fn change_accounts(
             MachineCommand::Remove(_) => site.remove(&account).map(|_| (account, "removed")),
             _ => site.rotate(&account).map(|()| (account, "replaced")),
         };
-        return site.of_machine(node)?.into_iter().map(change).collect();
+        return site.accounts_of_machine(node)?.into_iter().map(change).collect();
     };
 
     let node = || node.to_owned();
@@ -215,7 +215,7 @@ fn store_credentials(
     }
 }
 
-fn show(
+fn print_accounts(
     site: &Site,
     args: &MachineArgs,
     changed: &[(Account, &str)],
@@ -223,7 +223,6 @@ fn show(
     broker: &Path,
     out: &mut Out,
 ) {
-    // The controller's key signs the operator's changes. Machines are given its public half as their pin.
     let pin = site.signer().map_or_default(|signer| signer.public().to_string());
     if args.json {
         let accounts: Vec<Value> = changed
@@ -284,13 +283,13 @@ fn listed_machines(
 }
 
 async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let operator = site_args.reader().await?;
+    let operator = site_args.connect_to_read().await?;
     let connections = &operator.connections;
     let declared = operator.store.load().await?.declared();
     let (members, pending) = members(&connections.state).await?;
     let machines = listed_machines(&declared, members, pending);
     let online = online(&connections.mesh, machines.keys()).await?;
-    let seen = last_seen(&connections.state).await?;
+    let last_seen_at = last_seen(&connections.state).await?;
 
     let mut table = table(&["machine", "state", "groups", "key", "seen"]);
     let mut rows = Vec::new();
@@ -298,7 +297,7 @@ async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> Comma
         // The first target is the machine itself.
         let groups: Vec<_> = declared.targets(node).into_iter().skip(1).collect();
         let is_online = online.contains(node);
-        let last_seen = seen.get(node).copied().map(rfc3339);
+        let last_seen = last_seen_at.get(node).copied().map(rfc3339);
         let shown = match &last_seen {
             _ if is_online => "online".to_owned(),
             Some(at) => format!("offline, last seen {at}"),

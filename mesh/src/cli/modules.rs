@@ -25,7 +25,7 @@ use super::removal::RemovalArgs;
 use super::render::{JinjaArgs, check_site};
 use super::site::{CommandResult, SiteArgs, block_on, escaped, fail, print, print_json, warn};
 use crate::broker::BrokerConnection;
-use crate::cli::daemon::failed;
+use crate::cli::daemon::print_error;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
 use crate::operator::config_dir::ConfigDir;
@@ -276,7 +276,7 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
             }
             print_findings(&found, args.json, out)
         }
-        Err(error) => failed(&error),
+        Err(error) => print_error(&error),
     }
 }
 

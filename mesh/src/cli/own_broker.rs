@@ -15,11 +15,13 @@ use super::groups::{ChangeArgs, change_value};
 use super::kind::{Mesh, MeshFuture};
 use super::modules::PackedAssignment;
 use super::site::{SiteArgs, warn};
-use super::status::{Findings, present};
+use super::status::{Findings, poll_findings};
 use super::values::ConfigArgs;
 use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, with_node};
 use crate::error::MeshError;
-use crate::operator::{Intent, Operator, OwnBroker, Selection, check_assignment, prepare_service, register};
+use crate::operator::{
+    Intent, Operator, OwnBroker, Selection, check_assignment, create_missing_stores, register,
+};
 
 pub(super) struct OwnBrokerMesh<'a> {
     pub site_args: &'a SiteArgs,
@@ -53,18 +55,16 @@ impl Mesh for OwnBrokerMesh<'_> {
             let current = operator.store.load().await?.declared();
             let order = packed.publish(&connection, &current).await?;
             let (value, checked) = check_assignment(&connection, &broker.controller, &order).await?;
-            // `unserved` names the services that the module needs, but that no assigned module provides yet.
-            warn(checked.unserved.iter().chain(&checked.warnings));
+            warn(checked.missing_providers.iter().chain(&checked.warnings));
 
             // `init` may have run before the broker did. So this creates what machines need there: the
             // streams, and the registry, which says where each kind of value is and has the vault's public
             // key.
-            let box_key = operator.missing_box_key().await?;
+            let box_key = operator.box_key_unless_registered().await?;
             register(&connection, &broker.controller, box_key.as_deref(), false).await?;
-            prepare_service(connections, broker.settings.replicas).await?;
+            create_missing_stores(connections, broker.settings.replicas).await?;
 
-            // An assignment is declared as the setting `PLAN`. Its text names no machine, so that a group can
-            // share it.
+            // The text names no machine, so that a group can share it.
             let setting = ModuleSetting::new(&order.module, PLAN);
             let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);
             change_value(&operator, &order.node, setting, Some(value), change, out).await
@@ -106,14 +106,12 @@ impl Mesh for OwnBrokerMesh<'_> {
         })
     }
 
-    /// Removes these machines, so that the broker refuses their keys. Returns those that had joined.
     fn revoke<'a>(&'a self, members: &'a [String]) -> MeshFuture<'a, Vec<String>> {
         Box::pin(async move {
             Box::pin(Operator::connect_to_revoke(self.broker.clone())).await?.remove(members).await
         })
     }
 
-    /// Completes the sentence about a machine that `remove` doesn't know.
     fn unknown_machine(&self) -> &'static str {
         "is not a member of the mesh: see `quartermaster-mesh machine list`"
     }
@@ -123,8 +121,7 @@ impl Mesh for OwnBrokerMesh<'_> {
         None
     }
 
-    /// Asks these machines, and with `with_members` all that have joined, for the state of their modules.
-    fn present<'a>(
+    fn poll_findings<'a>(
         &'a self,
         selection: &'a Selection,
         nodes: BTreeSet<String>,
@@ -132,7 +129,7 @@ impl Mesh for OwnBrokerMesh<'_> {
     ) -> MeshFuture<'a, Findings> {
         Box::pin(async move {
             let operator = self.connect(Intent::Read).await?;
-            present(&operator, selection, nodes, with_members).await
+            poll_findings(&operator, selection, nodes, with_members).await
         })
     }
 }

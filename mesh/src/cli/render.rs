@@ -1,10 +1,8 @@
-//! `quartermaster-mesh check` and `render` for a directory with mesh.yaml. They need neither keys nor a broker.
+//! `quartermaster-mesh check` and `render` for a directory with mesh.yaml. They need neither keys nor a
+//! broker.
 //!
 //! Both render the machines' files in a [`Preview`], with dummy values for secrets and other unknown values.
 //! `check` prints what would go wrong on any machine, and `render` prints the files of one.
-//!
-//! A file is *exact* if the machine gets just this content, with real values in place of the dummy values. A module
-//! is *held* if a missing value or an error keeps the machine from writing any of its files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,8 +20,8 @@ use super::site::{CommandResult, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::operator::ModuleChange;
-use crate::operator::config_dir::{ConfigDir, Desired, MeshFacts};
-use crate::operator::preview::{MachinePreview, Preview, PreviewFindings, from_nothing};
+use crate::operator::config_dir::{ConfigDir, DirectoryDeclaration, MeshFacts};
+use crate::operator::preview::{MachinePreview, Preview, PreviewFindings, plan_for_empty_mesh};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct JinjaArgs {
@@ -57,7 +55,7 @@ pub struct RenderArgs {
 /// A directory as if it were applied to an empty mesh.
 struct OfflineSite {
     directory: ConfigDir,
-    desired: Desired,
+    desired: DirectoryDeclaration,
     empty: Snapshot,
     modules: BTreeMap<String, ModuleChange>,
 }
@@ -67,7 +65,7 @@ impl OfflineSite {
         let directory = ConfigDir::read(dir)?;
         let rules = if jinja.earlier_jinja { JinjaRules::Earlier } else { JinjaRules::Ansible };
         let desired = directory.desired(None, &DeclaredState::default(), rules).await?;
-        let modules = from_nothing(desired.declared.clone());
+        let modules = plan_for_empty_mesh(desired.declared.clone());
         Ok(Self { directory, desired, empty: Snapshot::default(), modules })
     }
 
@@ -134,13 +132,12 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
     let machine = preview.machine(&args.node);
     warn(&found.warnings);
 
-    // `accept` fails if the preview has found a fault. Raw content is only given without one, while the
-    // listing is printed first.
+    // Raw content is only given if there is no fault, while the listing is printed before the faults.
     if let Some(path) = &args.path {
-        found.accept()?;
+        found.warnings_unless_faulty()?;
         out.bytes(content_of(&machine, path)?);
     } else if let Some(directory) = &args.out {
-        found.accept()?;
+        found.warnings_unless_faulty()?;
         let count = write_files(&machine, directory)?;
         out.text(&format!("wrote {} into {}\n", counted(count, "file", "files"), directory.display()));
     } else {
@@ -149,7 +146,7 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
             "faults": found.faults, "warnings": found.warnings, "missing": found.missing,
         });
         print(out, args.json, &value, &files_text(&machine));
-        found.accept()?;
+        found.warnings_unless_faulty()?;
     }
     Ok(Exit::Success)
 }
@@ -195,7 +192,7 @@ fn files_json(machine: &MachinePreview<'_>) -> Value {
             "path": path, "module": file.module, "owner_at_runtime": file.write.as_str(),
             "owner": file.attributes.owner, "group": file.attributes.group, "mode": file.attributes.mode,
             "content": file.as_text(), "stand_ins": dummy_values, "exact": file.is_exact(),
-            "waits": machine.is_held(file.module),
+            "waits": machine.is_blocked(file.module),
         })
     });
     files.collect()

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::site::{CommandResult, SiteArgs, escaped, print_json, warn};
 use super::status::Findings;
 use crate::broker::{BrokerConnection, BrokerError};
-use crate::control::status_poll::{Condition, Finding};
+use crate::control::status_poll::{Finding, PolledState};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::{Selection, needs as read_needs, reports};
@@ -64,11 +64,11 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
 
     let found = reports(&connection, &args.selection).await?;
     let nodes = found.iter().map(|report| &report.node).chain(&args.selection.node).cloned().collect();
-    let present = site_args.mesh()?.present(&args.selection, nodes, true).await?;
+    let present = site_args.mesh()?.poll_findings(&args.selection, nodes, true).await?;
 
     let is_unknown = args.selection.node.is_some() && found.is_empty() && present.is_empty();
     if is_unknown {
-        let mismatch = args.selection.mismatch(&connection).await?;
+        let mismatch = args.selection.explain_no_match(&connection).await?;
         warn([mismatch.as_deref().unwrap_or("the machine's client has sent no report yet")]);
     }
 
@@ -88,9 +88,8 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         out.text(&overview(&found, &present));
     }
 
-    // A stored `applied` gives way to any present state. A stored problem only gives way to files
-    // that are applied now, so it still counts while the machine is offline and can't say what has become of
-    // it.
+    // A stored `applied` is overridden by any present state. A stored problem is only overridden by files
+    // that are applied now, so it still counts while the machine is offline.
     let fails_by_report = found.iter().any(|report| {
         let is_outdated = current(report)
             .is_some_and(|current| matches!(report.outcome, Outcome::Applied { .. }) || current.has_files);
@@ -98,15 +97,15 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
     });
     let fails_now = present.values().any(|finding| {
         // An ephemeral machine is expected to be offline.
-        let may_be_offline = finding.is_expected && finding.state == Condition::Offline;
+        let may_be_offline = finding.is_expected && finding.state == PolledState::Offline;
         args.fails_on(finding.state.name()) && !may_be_offline
     });
-    let fails_as_unknown = is_unknown && args.fails_on(Condition::Unknown.name());
+    let fails_as_unknown = is_unknown && args.fails_on(PolledState::Unknown.name());
     Ok(if fails_by_report || fails_now || fails_as_unknown { Exit::Failure } else { Exit::Success })
 }
 
-/// The state and its explanation. What the machine says now goes before its last report, which has more
-/// details if they agree.
+/// The state and its explanation. What the machine says now takes precedence over its last report, which has
+/// more details if they agree.
 pub(super) fn state_now(report: Option<&Report>, present: &Finding) -> (String, String) {
     let state = present.state.name();
     let explanation = match report {
@@ -190,10 +189,10 @@ async fn watch(connection: &BrokerConnection, args: &ReportArgs, out: &mut Out) 
     let mut shown: BTreeMap<(String, String), Report> = BTreeMap::new();
     let mut received = reports(connection, &args.selection).await?;
     if received.is_empty()
-        && let Some(mismatch) = args.selection.mismatch(connection).await?
+        && let Some(mismatch) = args.selection.explain_no_match(connection).await?
     {
         warn([mismatch]);
-        if args.fails_on(Condition::Unknown.name()) {
+        if args.fails_on(PolledState::Unknown.name()) {
             return Ok(Exit::Failure);
         }
     }
@@ -224,7 +223,7 @@ async fn watch(connection: &BrokerConnection, args: &ReportArgs, out: &mut Out) 
             message = messages.next() => {
                 let Some(message) = message else { return Err(MeshError::NoAnswer(SUBJECTS.to_owned())) };
                 received.extend(Report::read(&message.payload).or_log("read a report"));
-                received.retain(|report| args.selection.takes(&report.node, &report.module));
+                received.retain(|report| args.selection.includes(&report.node, &report.module));
             }
             _ = connects.changed() => received = reports(connection, &args.selection).await?,
         }
@@ -242,7 +241,7 @@ pub(super) async fn needs(site_args: &SiteArgs, args: &NeedsArgs, out: &mut Out)
     let (_, connection) = site_args.connect(&Account::Controller).await?;
     let found = read_needs(&connection, &args.selection).await?;
     if found.is_empty() {
-        warn(args.selection.mismatch(&connection).await?);
+        warn(args.selection.explain_no_match(&connection).await?);
     }
 
     if args.json {

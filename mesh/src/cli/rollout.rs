@@ -1,10 +1,8 @@
 //! `quartermaster-mesh rollout …`: shows and controls rollouts.
 //!
 //! `quartermaster-mesh serve` runs the rollouts; these commands only read and edit their records. A new
-//! secret is first staged in the vault, and has no rollout until somebody notices it there, so the commands
-//! see to that before they look.
-//!
-//! A finished rollout is superseded once its module has been changed again without a rollout.
+//! secret is first staged in the vault, and its rollout starts a moment later. So the commands start that
+//! rollout, or wait for it, before they read the records.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,7 +22,7 @@ use crate::control::state::{
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::{Declared, Intent, Operator};
+use crate::operator::{ChangeOutcome, Intent, Operator};
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -77,21 +75,22 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
 
     let is_change = !matches!(command, Status { .. });
-    let operator = site_args.session(if is_change { Intent::Change } else { Intent::Read }).await?;
+    let operator = site_args.connect_operator(if is_change { Intent::Change } else { Intent::Read }).await?;
     let store = &operator.store;
     if is_change {
         // The broker may have been restored, so the service first writes back what it has lost.
-        operator.catch_up().await?;
+        operator.recover_from_restore().await?;
     }
 
-    let is_serve_running = warn_without_service(&operator).await;
+    let is_serve_running = sync_with_serve_or_warn(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
         wait_for_secret_rollout(&operator, module).await?;
     } else if is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
         start_staged_secrets(&operator.connections, store).await.or_log("start the rollouts of secrets");
     } else if is_serve_running {
-        let noticed = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
+        let noticed =
+            tokio::time::timeout(NOTICE_TIMEOUT, wait_until_rollouts_match_vault(&operator, None)).await;
         if noticed.is_err() {
             tracing::warn!(
                 component = "mesh",
@@ -120,7 +119,7 @@ async fn show_one(
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let snapshot = patiently(watch, async || operator.store.load().await).await?;
+    let snapshot = retry_during_failover(watch, async || operator.store.load().await).await?;
     check_declared(&snapshot, module)?;
 
     let last = snapshot.rollouts(module).last;
@@ -173,7 +172,7 @@ async fn change_rollout(
 
     let change = |rollouts: &mut ModuleRollouts, module: &ModuleRevisions| {
         let was_done = rollouts.last.as_ref().is_some_and(|last| last.state == ModuleRolloutState::Done);
-        control(command, name, rollouts, module)?;
+        apply_command(command, name, rollouts, module)?;
         // `undo` is the only command that is accepted after the end.
         if was_done { check_linked_undo(&store.latest(), name) } else { Ok(()) }
     };
@@ -193,11 +192,11 @@ fn check_linked_undo(snapshot: &Snapshot, module: &str) -> Result<(), MeshError>
     let can_follow = |name: &String| {
         linked
             .get(name)
-            .is_some_and(|other| other.state.is_undone() || other.can_roll_back(snapshot.has_base(name)))
+            .is_some_and(|other| other.state.is_rollback() || other.can_roll_back(snapshot.has_base(name)))
     };
 
-    let own = snapshot.rollouts(module).last.map_or_default(|last| last.linked);
-    match own.iter().chain(linked.keys().copied()).find(|name| !can_follow(name)) {
+    let named_links = snapshot.rollouts(module).last.map_or_default(|last| last.linked);
+    match named_links.iter().chain(linked.keys().copied()).find(|name| !can_follow(name)) {
         None => Ok(()),
         Some(other) => Err(MeshError::refused(format!(
             "{module} can only be rolled back together with {other}, which has new secrets or was changed \
@@ -227,10 +226,10 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        wait_until_noticed(operator, Some(name)).await
+        wait_until_rollouts_match_vault(operator, Some(name)).await
     };
 
-    match patiently(true, &start).await {
+    match retry_during_failover(true, &start).await {
         Err(MeshError::NoVault) => {}
         Err(error) if error.is_transient() => return Err(error),
         // The service tries again if this has failed.
@@ -241,7 +240,7 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
     }
 
     // The vault doesn't respond. That only matters if the module's secrets are rolled out.
-    let snapshot = patiently(true, async || store.load().await).await?;
+    let snapshot = retry_during_failover(true, async || store.load().await).await?;
     let rolls_out_secrets = snapshot.modules.get(name).is_some_and(|module| {
         module.policy_for(module.target.machines.keys()).is_some()
             && module.plans().values().any(|plan| !plan.contents.secrets.is_empty())
@@ -262,10 +261,10 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
 
 /// Waits until the service has brought the rollouts of one module, or of all, in step with the staged
 /// secrets.
-async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(), MeshError> {
+async fn wait_until_rollouts_match_vault(operator: &Operator, only: Option<&str>) -> Result<(), MeshError> {
     loop {
         let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
-        let ServiceReply::Staged(staged, held) = reply else { return Ok(()) };
+        let ServiceReply::Staged(staged, held_for_command) = reply else { return Ok(()) };
         let snapshot = operator.store.load().await?;
 
         // The service is behind if a staged secret is in no rollout yet, or if a running rollout still has
@@ -275,9 +274,10 @@ async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(
             let is_known = |secret| {
                 last.iter().any(|last| last.secrets.contains(secret) || last.discarded.contains(secret))
             };
-            let mut own = staged.iter().filter(|secret| secret.parts().0 == module);
-            // The command that has set a `held` secret starts its rollout itself.
-            let has_new = own.any(|secret| !held.contains(&secret.name) && !is_known(secret));
+            let mut module_secrets = staged.iter().filter(|secret| secret.parts().0 == module);
+            // The command that has set a `held_for_command` secret starts its rollout itself.
+            let has_new =
+                module_secrets.any(|secret| !held_for_command.contains(&secret.name) && !is_known(secret));
 
             let running = last.iter().filter(|last| last.state == ModuleRolloutState::Running);
             let mut rolled_out = running.flat_map(|last| &last.secrets);
@@ -293,7 +293,7 @@ async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(
 }
 
 /// Returns whether the service responds.
-async fn warn_without_service(operator: &Operator) -> bool {
+async fn sync_with_serve_or_warn(operator: &Operator) -> bool {
     let is_serve_running = operator.connections.sync_with_serve().await;
     if !is_serve_running {
         say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
@@ -302,7 +302,7 @@ async fn warn_without_service(operator: &Operator) -> bool {
 }
 
 /// Applies a command to the record of the module's last rollout.
-fn control(
+fn apply_command(
     command: &RolloutCommand,
     name: &str,
     rollouts: &mut ModuleRollouts,
@@ -347,7 +347,7 @@ pub(super) fn text(view: &RolloutView) -> String {
 }
 
 /// Repeats an attempt while the broker may be failing over, if `is_patient`.
-pub(super) async fn patiently<T>(
+pub(super) async fn retry_during_failover<T>(
     is_patient: bool,
     attempt: impl AsyncFn() -> Result<T, MeshError>,
 ) -> Result<T, MeshError> {
@@ -388,11 +388,11 @@ fn waits_only_for_offline(view: &RolloutView) -> bool {
     view.state == ModuleRolloutState::Running && !is_busy && count(view, MachineState::Offline) > 0
 }
 
-/// Does what `rollout finish` does. It does nothing if more than `max_parallel` machines would get a change
-/// that none has tried, and then returns whether to keep following the rollout.
+/// Does what `rollout finish` does, unless more than `max_parallel` machines would get a change that none has
+/// tried. Returns whether the rollout will finish.
 async fn skip_offline(operator: &Operator, view: &RolloutView) -> Result<bool, MeshError> {
     if count(view, MachineState::Healthy) == 0 && count(view, MachineState::Offline) > view.max_parallel {
-        // That policy stores the change by itself, if no machine returns in time.
+        // The default policy stores the change by itself, if no machine returns in time.
         return Ok(view.default_policy);
     }
 
@@ -402,7 +402,7 @@ async fn skip_offline(operator: &Operator, view: &RolloutView) -> Result<bool, M
         }
         Ok(())
     };
-    patiently(true, async || operator.store.update_rollouts(&view.module, skip).await).await?;
+    retry_during_failover(true, async || operator.store.update_rollouts(&view.module, skip).await).await?;
     Ok(true)
 }
 
@@ -424,10 +424,10 @@ async fn follow(
             RolloutView::load(&operator.store, &*operator.store.load().await?, module, Some(id)).await
         };
         let unknown = || MeshError::refused(format!("{id} is not one of the last rollouts of {module}"));
-        let view = patiently(watch, load).await?.ok_or_else(unknown)?;
+        let view = retry_during_failover(watch, load).await?.ok_or_else(unknown)?;
 
         let text = text(&view);
-        if text != last {
+        if text != last_text {
             print(out, json, &json!(view), &text);
         }
         if !watch || view.state == ModuleRolloutState::Done {
@@ -456,7 +456,7 @@ async fn follow(
             stalled_since = None;
         }
 
-        last = text;
+        last_text = text;
         tokio::time::sleep(poll_interval(&view)).await;
     }
 }
@@ -472,7 +472,7 @@ fn poll_interval(view: &RolloutView) -> Duration {
 /// has only skipped its action.
 pub(super) async fn follow_rollouts<'a>(
     operator: &Operator,
-    done: &Declared,
+    done: &ChangeOutcome,
     modules: impl IntoIterator<Item = &'a String>,
     following: Following,
     unchecked: UncheckedArgs,
@@ -483,7 +483,7 @@ pub(super) async fn follow_rollouts<'a>(
     let mut ids = BTreeMap::new();
     for module in modules {
         if let Some(active) = snapshot.rollouts(module).active()
-            && !active.state.is_undone()
+            && !active.state.is_rollback()
         {
             ids.insert(module.clone(), active.id.clone());
         }
@@ -491,7 +491,7 @@ pub(super) async fn follow_rollouts<'a>(
     ids.extend(done.rollouts.iter().map(|started| (started.module.clone(), started.rollout.id.clone())));
 
     if !ids.is_empty() {
-        warn_without_service(operator).await;
+        sync_with_serve_or_warn(operator).await;
     }
 
     let mut exit = Exit::Success;

@@ -35,13 +35,13 @@ pub(super) struct SentSecrets {
     pub staged: Vec<StagedSecret>,
     /// The batches that the declaration must name, by module.
     pub batches: BTreeMap<String, BatchId>,
-    /// The same by the names of their secrets.
+    /// The same batches, by the names of their secrets.
     pub secret_batches: BTreeMap<String, BatchId>,
 }
 
 impl SentSecrets {
-    /// Sends the secrets of an `apply`. Those of a module with other changes, or whose rollout is `linked` if
-    /// they are new, are only prepared, so that the new declaration makes all of it take effect.
+    /// Sends the secrets of an `apply`. If a module has other changes, or is `linked`, its secrets are only
+    /// prepared, so that they take effect together with the new declaration.
     pub(super) async fn send(
         operator: &Operator,
         values: Vec<(String, SecretValue)>,
@@ -58,19 +58,19 @@ impl SentSecrets {
         update_vault(operator).await?;
         start_staged_secrets(&operator.connections, &operator.store).await?;
 
-        // `is_new`: the module's part of the declaration changes. `is_started`: that begins a rollout.
-        let mut rest = values;
+        let mut remaining_values = values;
         for (module, change) in
-            planned.iter().filter(|(name, change)| change.is_new || linked.contains(*name))
+            planned.iter().filter(|(name, change)| change.needs_storing || linked.contains(*name))
         {
-            let values: Vec<_> = rest.extract_if(.., |(name, _)| module_of(name) == module).collect();
+            let values: Vec<_> =
+                remaining_values.extract_if(.., |(name, _)| module_of(name) == module).collect();
             if values.is_empty() {
                 continue;
             }
 
             // The secrets join the rollout that this change starts. Without one, the vault stages them if the
             // module's present settings ask for rollouts.
-            let pace = match (at_once, change.is_started || linked.contains(module)) {
+            let pace = match (at_once, change.starts_rollout || linked.contains(module)) {
                 (true, _) => SecretPace::AtOnce,
                 (false, true) => SecretPace::InRollout,
                 (false, false) => SecretPace::ByPolicy,
@@ -85,9 +85,13 @@ impl SentSecrets {
             }
         }
 
-        if !rest.is_empty() {
+        if !remaining_values.is_empty() {
             // With `is_held`, `serve` leaves it to this command to start their rollouts.
-            sent.ask(operator, AdminRequest::SetAll { values: rest, at_once, is_held: true }.into()).await?;
+            sent.ask(
+                operator,
+                AdminRequest::SetAll { values: remaining_values, at_once, is_held: true }.into(),
+            )
+            .await?;
         }
         Ok(sent)
     }
@@ -129,7 +133,7 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
 /// has the `site_args` of a mesh with its own broker, and otherwise has the vault do so. The vault's socket also
 /// works without any broker, and nothing is refused then.
 /// With `site_args`, it also refuses a request whose rollout an older `serve` or vault would skip.
-pub(super) async fn check_restored_secrets(
+pub(super) async fn check_secret_restore_losses(
     site_args: Option<&SiteArgs>,
     route: &VaultRoute,
     request: &OperatorRequest,
@@ -147,11 +151,11 @@ pub(super) async fn check_restored_secrets(
         return Ok(());
     }
 
-    let connect = async { site_args?.reader().await.or_log("connect to the broker") };
+    let connect = async { site_args?.connect_to_read().await.or_log("connect to the broker") };
     if let Some(operator) = timeout(CONNECT_TIMEOUT, connect).await.or_log("wait for the broker").flatten() {
         let checks = async {
-            operator.check_secret_staging(&names_to_stage(request, &names)).await?;
-            operator.check_restored_secrets(&names, is_deletion).await
+            operator.check_secret_rollout_support(&names_to_stage(request, &names)).await?;
+            operator.check_secret_restore_losses(&names, is_deletion).await
         };
         match checks.await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
@@ -207,7 +211,7 @@ fn names_to_stage<'a>(request: &OperatorRequest, names: &[&'a str]) -> Vec<&'a s
             | AdminRequest::Rotate { at_once, .. },
         )
         | OperatorRequest::Revision(RevisionRequest::Undo { at_once, .. }) => !at_once,
-        // Only the value of a group has another that takes its place.
+        // Only the secret of a group is replaced by another value when it is deleted.
         OperatorRequest::Revision(RevisionRequest::Withdraw { .. }) => group_of(name).is_some(),
         _ => false,
     };
@@ -242,10 +246,10 @@ pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -
             continue;
         };
 
-        // `is_in` only looks at the name. `side` selects the declared revision: the old one after a rollback.
+        // Only the name matters for the check below.
         let secret = StagedSecret { name: (*name).to_owned(), version: 0 };
         let module = module_of(name);
-        let side = snapshot.rollouts(module).side();
+        let side = snapshot.rollouts(module).declared_side();
         let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(side, node, PLAN)?);
         if !group.machines.iter().filter_map(plan_of).any(|plan| secret.is_in(&plan)) {
             warn([format!(

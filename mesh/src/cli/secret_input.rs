@@ -59,35 +59,40 @@ impl TrimArgs {
             }
 
             let file = File::open(path).map_err(MeshError::read(path))?;
-            let place = format!("{}: ", path.display());
+            let warning_prefix = format!("{}: ", path.display());
             let value = self
-                .read(name, file, &place)
-                .map_err(|error| MeshError::refused(format!("{place}{error}")))?;
+                .read(name, file, &warning_prefix)
+                .map_err(|error| MeshError::refused(format!("{warning_prefix}{error}")))?;
             values.push((name.clone(), value));
         }
         Ok(values)
     }
 
-    /// Reads the value of the secret `name`. A warning begins with the `place`.
-    pub(super) fn read(self, name: &str, input: impl Read, place: &str) -> Result<SecretValue, InputError> {
+    /// Reads the value of the secret `name`.
+    pub(super) fn read(
+        self,
+        name: &str,
+        input: impl Read,
+        warning_prefix: &str,
+    ) -> Result<SecretValue, InputError> {
         let bytes = read_bounded(input)?;
-        let value = SecretValue::new(self.shortened(&bytes).to_vec());
+        let value = SecretValue::new(self.trimmed(&bytes).to_vec());
         if SecretValue::new(bytes).is_blank() {
             return Err(InputError::Invalid(SecretError::Blank(name.to_owned())));
         }
 
         // Binary keys can begin with the same bytes, but hardly ever continue as text.
-        let has_mark = decode(value.expose()).is_ok_and(|text| text.as_bytes() != value.expose());
-        if has_mark {
+        let has_byte_order_mark = decode(value.expose()).is_ok_and(|text| text.as_bytes() != value.expose());
+        if has_byte_order_mark {
             warn([format!(
-                "{place}the value begins with a byte order mark, which is stored too; unless that is intended, \
+                "{warning_prefix}the value begins with a byte order mark, which is stored too; unless that is intended, \
                  save the value as UTF-8 without one, and set it again"
             )]);
         }
         Ok(value)
     }
 
-    fn shortened(self, value: &[u8]) -> &[u8] {
+    fn trimmed(self, value: &[u8]) -> &[u8] {
         if self.trim {
             return value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii();
         }

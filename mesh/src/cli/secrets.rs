@@ -14,9 +14,9 @@ use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecr
 use quartermaster_mesh_proto::vault::SecretName;
 use serde_json::json;
 
-use super::arrival::{UncheckedArgs, follow_active, wait_for_secrets};
-use super::groups::describe;
-use super::secret_changes::{check_restored_secrets, declare_group_secrets, modules_with_group_secrets};
+use super::arrival::{UncheckedArgs, wait_for_secrets, wait_for_single_change};
+use super::groups::describe_change;
+use super::secret_changes::{check_secret_restore_losses, declare_group_secrets, modules_with_group_secrets};
 use super::site::{CommandResult, SiteArgs, escaped, fail, warn};
 use super::vault_route::{SocketArgs, VaultRoute};
 use crate::control::rollout::start_staged_secrets;
@@ -24,7 +24,7 @@ use crate::control::state::{ModuleRollout, Progress};
 use crate::control::status_poll::online;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::{Declared, Operator, StartedRollout};
+use crate::operator::{ChangeOutcome, Operator, StartedRollout};
 use crate::signer::SigningNkey;
 use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, ask_sealed,
@@ -61,8 +61,7 @@ pub(super) async fn start_rollouts(
             continue;
         }
 
-        // `follow` fills an empty progress with the machines that the rollout has to change, which gives
-        // their number.
+        // An empty progress is filled only to count the machines that the rollout has to change.
         let mut progress = Progress::default();
         progress.follow(&rollout, &module);
         let machines = progress.machines.len();
@@ -127,13 +126,13 @@ impl SocketArgs {
 
         let new_names = request.new_names();
         let route = self.route(has_broker)?;
-        check_restored_secrets(has_broker.then_some(&site_args), &route, &request).await?;
+        check_secret_restore_losses(has_broker.then_some(&site_args), &route, &request).await?;
 
         // Once a group has its own value of a secret, moving a machine between groups can change its files.
         // The module's declaration must say so before the value is stored.
         if !modules_with_group_secrets(new_names.iter().copied()).is_empty() {
             if has_broker {
-                declare_group_secrets(&site_args.operator().await?, &new_names).await?;
+                declare_group_secrets(&site_args.connect_to_change().await?, &new_names).await?;
             } else {
                 warn([
                     "groups can only be checked with the site directory of a mesh with its own broker: use \
@@ -155,8 +154,8 @@ impl SocketArgs {
             }
             _ => Vec::new(),
         };
-        // Without `wait`, a request that went over the socket leaves the rollouts to `serve`, the mesh's
-        // central service, so that the command needs no connection to the broker.
+        // Without `wait`, a request that went over the socket leaves the rollouts to `serve`, so that the
+        // command needs no connection to the broker.
         let starts_rollouts = !staged_names.is_empty() && (wait || operator.is_some());
         if !starts_rollouts {
             if let Some(why) = why_at_once(&request, &reply) {
@@ -183,7 +182,7 @@ impl SocketArgs {
         }
         let operator = match operator {
             Some(operator) => operator,
-            None => site_args.operator().await?,
+            None => site_args.connect_to_change().await?,
         };
         let exit = roll_out_staged(&operator, &staged_names, wait, unchecked, out).await?;
 
@@ -214,10 +213,10 @@ async fn send(
         VaultRoute::Broker
             if matches!(request, OperatorRequest::Admin(AdminRequest::List | AdminRequest::Keys)) =>
         {
-            Ok((ask_remote(&site_args.reader().await?, request).await?, None))
+            Ok((ask_remote(&site_args.connect_to_read().await?, request).await?, None))
         }
         VaultRoute::Broker => {
-            let operator = site_args.operator().await?;
+            let operator = site_args.connect_to_change().await?;
             if is_undo
                 && operator.connections.vault_version().await.is_some_and(|version| version.is_unstated())
             {
@@ -272,12 +271,17 @@ async fn roll_out_staged(
     staged.retain(|secret| names.contains(&secret.name));
 
     // The rollouts must not build on an old state that a restore of the broker has left.
-    operator.catch_up().await?;
-    let done = Declared { rollouts: start_rollouts(operator, &staged).await?, ..Declared::default() };
-    let (text, _) = describe(&done, true);
+    operator.recover_from_restore().await?;
+    let done =
+        ChangeOutcome { rollouts: start_rollouts(operator, &staged).await?, ..ChangeOutcome::default() };
+    let (text, _) = describe_change(&done, true);
     out.text(&text);
 
-    if wait { follow_active(operator, &done, [], unchecked, false, out).await } else { Ok(Exit::Success) }
+    if wait {
+        wait_for_single_change(operator, &done, [], unchecked, false, out).await
+    } else {
+        Ok(Exit::Success)
+    }
 }
 
 fn kept_lines(names: &[String]) -> String {

@@ -17,7 +17,9 @@ use quartermaster_common::http::serve_http;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::plan::Digest;
 
-use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
+use super::daemon::{
+    MetricsServer, listen, print_config_error, run_until_stopped, start_systemd_reporter, systemd_credential,
+};
 use super::site::SiteArgs;
 use crate::control::service::{self, RunningService, ServeMetrics, ServeOptions, page_routes};
 use crate::control::state::StateCopy;
@@ -64,7 +66,7 @@ fn read_settings(site_args: &SiteArgs) -> Result<ServeSettings, Exit> {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
     format::check_file_up_to(format::SERVICE_WITH_CA, &path, format::MEMBER)
-        .map_err(|error| misconfigured(&error))?;
+        .map_err(|error| print_config_error(&error))?;
 
     let settings = match read_bytes(&path, SMALL_FILE) {
         Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),
@@ -74,7 +76,7 @@ fn read_settings(site_args: &SiteArgs) -> Result<ServeSettings, Exit> {
         Err(source) => Err(MeshError::Read { path, source }),
     };
 
-    let mut settings = settings.map_err(|error| misconfigured(&error))?;
+    let mut settings = settings.map_err(|error| print_config_error(&error))?;
     settings.servers = site_args.servers.clone().unwrap_or(settings.servers);
     Ok(settings)
 }
@@ -93,7 +95,7 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
         args.metrics.as_deref().map(|address| MetricsServer::bind(address, ServeMetrics::new)).transpose()?;
     let page = args.page.as_deref().map(listen).transpose()?;
     let token = match &page {
-        Some(page) => page_token(args, page).map_err(|error| misconfigured(&error))?,
+        Some(page) => page_token(args, page).map_err(|error| print_config_error(&error))?,
         None => None,
     };
 
@@ -107,7 +109,7 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
             server.serve(move || metrics.refresh(&running));
         }
 
-        reporter = watched(running.heartbeat.clone(), move || match connection.too_old() {
+        reporter = start_systemd_reporter(running.heartbeat.clone(), move || match connection.too_old() {
             Some(problem) => problem,
             None if connection.is_connected() => "connected".to_owned(),
             None => "waiting for the broker".to_owned(),
@@ -127,7 +129,7 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
         MeshError::Read { .. } => Exit::Config,
         _ => Exit::Failure,
     };
-    Ok(serve(log, None, |stop| service::run(settings, options, on_start, stop), exit))
+    Ok(run_until_stopped(log, None, |stop| service::run(settings, options, on_start, stop), exit))
 }
 
 /// The digest of the page's password.

@@ -34,17 +34,17 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
     let selection = &args.selection;
     let mut found = modules(&connection, &pin, selection).await?;
 
-    // `present` is what these machines say now, which goes before their stored reports.
+    // What the machines say now takes precedence over their stored reports.
     let nodes = found.iter().map(|one| one.assignment.node.clone()).collect();
-    let mut present = site_args.mesh()?.present(selection, nodes, false).await?;
+    let mut polled = site_args.mesh()?.poll_findings(selection, nodes, false).await?;
     for one in &mut found {
-        one.present = present.remove(&(one.assignment.node.clone(), one.assignment.module.clone()));
+        one.polled = polled.remove(&(one.assignment.node.clone(), one.assignment.module.clone()));
     }
 
     let registry = registry_faults(&connection, &pin).await?;
     let is_one = selection.node.is_some() && selection.module.is_some();
     if found.is_empty()
-        && let Some(mismatch) = selection.mismatch(&connection).await?
+        && let Some(mismatch) = selection.explain_no_match(&connection).await?
     {
         say(&format!("{}: {}\n", if is_one { "error" } else { "warning" }, escaped(&mismatch)));
     }
@@ -117,7 +117,7 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
             "the module was assigned without a plan (module.json), so it writes no files".to_owned(),
         );
     }
-    if let Some(present) = &assigned.present {
+    if let Some(present) = &assigned.polled {
         return state_now(assigned.report.as_ref(), present);
     }
 
@@ -229,7 +229,7 @@ mod tests {
             serial: 3,
             signature_error: None,
             report: None,
-            present: None,
+            polled: None,
         }
     }
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::broker::auth::recent_enough;
 use crate::broker::{BrokerConnection, BrokerError};
-use crate::cli::daemon::failed;
+use crate::cli::daemon::print_error;
 use crate::error::MeshError;
 use crate::operator::{Intent, Operator, Site};
 
@@ -64,18 +64,16 @@ impl SiteArgs {
     /// Connects to the mesh's own broker, which may have just been started for the first time. Fails for the
     /// other kind of mesh, whose broker has a fixed list of users. With `Intent::Read`, nothing that is
     /// stored is converted or repaired on the way.
-    pub(super) async fn session(&self, intent: Intent) -> Result<Operator, MeshError> {
+    pub(super) async fn connect_operator(&self, intent: Intent) -> Result<Operator, MeshError> {
         Box::pin(Operator::connect(self.own_broker()?, intent)).await
     }
 
-    /// The session of a command that changes the mesh.
-    pub(super) async fn operator(&self) -> Result<Operator, MeshError> {
-        self.session(Intent::Change).await
+    pub(super) async fn connect_to_change(&self) -> Result<Operator, MeshError> {
+        self.connect_operator(Intent::Change).await
     }
 
-    /// The session of a command that only reads.
-    pub(super) async fn reader(&self) -> Result<Operator, MeshError> {
-        self.session(Intent::Read).await
+    pub(super) async fn connect_to_read(&self) -> Result<Operator, MeshError> {
+        self.connect_operator(Intent::Read).await
     }
 }
 
@@ -99,7 +97,7 @@ pub(super) fn exit_code(result: CommandResult) -> Exit {
             }
             Exit::Failure
         }
-        Err(error) => failed(&error),
+        Err(error) => print_error(&error),
     }
 }
 

@@ -18,7 +18,9 @@ use super::rollout;
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::control::members::members;
 use crate::control::state::{RolloutView, removed_machines};
-use crate::control::status_poll::{Condition, Finding, MachineReplies, MemberState, MeshStatus, status_poll};
+use crate::control::status_poll::{
+    Finding, MachineReplies, MemberState, MeshStatus, PolledState, status_poll,
+};
 use crate::error::MeshError;
 use crate::operator::{Operator, Selection};
 
@@ -49,7 +51,7 @@ pub struct WatchArgs {
 
 /// Shows the status until Ctrl-C. If it can't be gathered, the error is shown until the next attempt.
 pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out) -> CommandResult {
-    let operator = site_args.reader().await?;
+    let operator = site_args.connect_to_read().await?;
     let refresh = async {
         while !out.is_closed() {
             let (value, shown) = match gather(&operator).await {
@@ -95,14 +97,14 @@ pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError>
 }
 
 pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Out) -> CommandResult {
-    let status = gather(&site_args.reader().await?).await?;
+    let status = gather(&site_args.connect_to_read().await?).await?;
     print(out, args.json, &json!(status), &text(&status));
 
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
         "services" => status.services.values().any(Option::is_some),
         // `views` lacks the ephemeral machines that are offline. They only count if no other machine is left.
-        "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
+        "offline" => status.are_all_machines_away() || status.views.values().any(|view| !view.is_online),
         "failed" if !status.rolled_back_secrets.is_empty() => true,
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
     };
@@ -214,7 +216,7 @@ fn screen(status: &MeshStatus) -> Screen {
 pub(super) type Findings = BTreeMap<(String, String), Finding>;
 
 /// Asks these machines, and with `with_members` all that have joined, about the selected modules.
-pub(super) async fn present(
+pub(super) async fn poll_findings(
     operator: &Operator,
     selection: &Selection,
     mut nodes: BTreeSet<String>,
@@ -240,11 +242,11 @@ pub(super) async fn present(
     let mut findings = Findings::new();
     for (node, view) in views {
         for (module, mut found) in view.modules {
-            if !selection.takes(&node, &module) {
+            if !selection.includes(&node, &module) {
                 continue;
             }
 
-            let is_offline = found.state == Condition::Offline;
+            let is_offline = found.state == PolledState::Offline;
             if is_offline && removed.contains(&node) {
                 "the machine was removed from the mesh".clone_into(&mut found.reason);
             }

@@ -141,8 +141,7 @@ async fn list_values(
     let mut table = table(&["target", "module", "key", "value"]);
     let mut rows = Vec::new();
     for (setting, values) in &declared.values {
-        // A setting without `config` is the assignment of the module, and not a value.
-        let is_selected = setting.config.is_some() && module.is_none_or(|module| module == setting.module);
+        let is_selected = !setting.is_plan() && module.is_none_or(|module| module == setting.module);
         if !is_selected {
             continue;
         }
@@ -197,7 +196,7 @@ async fn why(
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let operator = site_args.reader().await?;
+    let operator = site_args.connect_to_read().await?;
     let declared = operator.store.load().await?.declared();
     let targets = declared.targets(node);
     let sources: Vec<_> = declared.sources(&targets, &setting).collect();

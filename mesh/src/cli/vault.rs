@@ -17,7 +17,10 @@ use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
 use super::vault_route::SocketArgs;
 use crate::broker::ConnectionSettings;
-use crate::cli::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
+use crate::cli::daemon::{
+    MetricsServer, print_config_error, print_error, run_until_stopped, start_systemd_reporter,
+    systemd_credential,
+};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
@@ -249,15 +252,17 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         None if args.servers.is_none() => {
             return match from_site(args) {
                 Ok(args) => run(&args, log),
-                Err(error) => misconfigured(&error),
+                Err(error) => print_config_error(&error),
             };
         }
         None => return run(args, log),
         Some(VaultCommand::Init(store)) => {
-            return offline(store, out, |store, key| Ok(format!("{}\n", service::init(store, key)?)));
+            return run_on_stopped_vault(store, out, |store, key| {
+                Ok(format!("{}\n", service::init(store, key)?))
+            });
         }
         Some(VaultCommand::Rekey { store, new_key_file }) => {
-            return offline(store, out, |store, key| {
+            return run_on_stopped_vault(store, out, |store, key| {
                 service::rekey(store, key, new_key_file)?;
                 Ok(format!("{} is encrypted with the new key\n", store.display()))
             });
@@ -337,7 +342,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
     let Some(servers) = args.servers.clone() else { return Exit::Usage };
     let external = match args.kv.store() {
         Ok(external) => external,
-        Err(error) => return misconfigured(&error),
+        Err(error) => return print_config_error(&error),
     };
 
     let bind = |address: &str| MetricsServer::bind(address, VaultMetrics::new);
@@ -366,12 +371,12 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         if let Some(server) = server {
             server.serve(|| {});
         }
-        reporter = watched(running.heartbeat.clone(), move || running.status().to_owned());
+        reporter = start_systemd_reporter(running.heartbeat.clone(), move || running.status().to_owned());
     };
 
     let work = |stop| service::run(settings, Arc::new(quartermaster_common::clock::now), on_start, stop);
     let exit_for = |error: &ServiceError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
-    let exit = serve(log, None, work, exit_for);
+    let exit = run_until_stopped(log, None, work, exit_for);
     drop(reporter);
     exit
 }
@@ -380,8 +385,8 @@ fn key_file(args: &StoreArgs) -> PathBuf {
     args.key_file.clone().or_else(|| systemd_credential("vault-key")).unwrap_or_else(|| "vault-key".into())
 }
 
-/// Runs an operation on the store of a vault that isn't running, and prints its result.
-fn offline(
+/// Runs an operation on the store, and prints its result.
+fn run_on_stopped_vault(
     args: &StoreArgs,
     out: &mut Out,
     act: impl FnOnce(&Path, &Path) -> Result<String, ServiceError>,
@@ -391,6 +396,6 @@ fn offline(
             out.text(&text);
             Exit::Success
         }
-        Err(error) => failed(&error),
+        Err(error) => print_error(&error),
     }
 }

@@ -3,7 +3,7 @@
 //! It repeats a status poll, and asks the machines that have the files how their programs are doing. `apply --wait`
 //! is strict, and fails unless the whole change has arrived and is healthy ([`Arrival`]). Commands that make a
 //! single change only warn of machines that are offline, or whose changed module waits for a value
-//! ([`follow_active`]).
+//! ([`wait_for_single_change`]).
 //!
 //! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
 //! rollout or has skipped an action, and a leftover if the module should be gone.
@@ -21,16 +21,16 @@ use quartermaster_mesh_proto::vault::SecretName;
 
 use self::originals::restore_hints;
 use self::programs::{Interest, ProgramWatch};
-use super::rollout::{Following, follow_rollouts, patiently};
+use super::rollout::{Following, follow_rollouts, retry_during_failover};
 use super::site::{CommandResult, SiteArgs, escaped, fail, warn};
 use super::status::gather;
 use crate::control::members::members;
 use crate::control::state::{ALL, DeclaredState, MachineState, RolloutView};
 use crate::control::status_poll::{
-    Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, status_poll,
+    Finding, MachineReplies, MachineView, MeshStatus, PolledState, SILENCE, status_poll,
 };
 use crate::error::MeshError;
-use crate::operator::{Declared, Operator, StartedRollout};
+use crate::operator::{ChangeOutcome, Operator, StartedRollout};
 
 /// Number of machines that are named when a change hasn't arrived.
 const MAX_NAMED: usize = 10;
@@ -64,7 +64,7 @@ impl UncheckedArgs {
 
 /// What `apply --wait` waits for.
 pub(super) struct Arrival<'a> {
-    pub done: &'a Declared,
+    pub done: &'a ChangeOutcome,
     /// Secrets were set, and have reached their machines at once.
     pub has_unstaged_secrets: bool,
     /// The modules that count on all machines. These are all of the directory if secrets were set, or if
@@ -88,8 +88,7 @@ impl Arrival<'_> {
         let began = Instant::now();
         let mut programs = ProgramWatch::default();
         loop {
-            // `patiently` repeats the status poll while the broker may be failing over.
-            let mut status = patiently(true, async || gather(operator).await).await?;
+            let mut status = retry_during_failover(true, async || gather(operator).await).await?;
             let is_late = began.elapsed() >= self.timeout;
             programs
                 .update(operator, &mut status.views, |node, module| self.interest(node, module, is_late))
@@ -102,33 +101,36 @@ impl Arrival<'_> {
                 ));
             }
 
-            let (allowed, lacking): (Vec<_>, Vec<_>) = self
-                .lacking(&status)
+            let (allowed, problems): (Vec<_>, Vec<_>) = self
+                .problems(&status)
                 .into_iter()
-                .partition(|lack| lack.is_skipped && !self.unchecked.fail_on_unchecked);
-            if lacking.is_empty() {
-                warn(allowed.iter().take(MAX_NAMED).map(|lack| &lack.line));
-                say(&match self.reached(&status) {
+                .partition(|problem| problem.is_skipped && !self.unchecked.fail_on_unchecked);
+            if problems.is_empty() {
+                warn(allowed.iter().take(MAX_NAMED).map(|problem| &problem.line));
+                say(&match self.reached_machines(&status) {
                     0 => "the change is stored, but none of the affected machines is online\n".to_owned(),
-                    reached => {
-                        format!("the change has arrived on {}\n", counted(reached, "machine", "machines"))
+                    reached_machines => {
+                        format!(
+                            "the change has arrived on {}\n",
+                            counted(reached_machines, "machine", "machines")
+                        )
                     }
                 });
                 return Ok(Exit::Success);
             }
 
             // Once a machine has failed, only those that are still at work are worth waiting for.
-            let is_decided =
-                lacking.iter().any(|lack| lack.is_final) && lacking.iter().all(|lack| lack.is_settled);
+            let is_decided = problems.iter().any(|problem| problem.is_final)
+                && problems.iter().all(|problem| problem.is_settled);
             if is_late || is_decided {
-                return Ok(not_arrived(&lacking, self.done));
+                return Ok(report_not_arrived(&problems, self.done));
             }
             pause(status.views.len()).await;
         }
     }
 
     fn concerns(&self, node: &str, module: &str) -> bool {
-        self.modules.contains(module) || has(&self.done.affected, node, module)
+        self.modules.contains(module) || has_machine(&self.done.affected, node, module)
     }
 
     /// When the time is up, a machine that is healthy so far counts as healthy.
@@ -144,12 +146,12 @@ impl Arrival<'_> {
     }
 
     /// The machines that don't have the change, with a line for each of their modules.
-    fn lacking<'a>(&self, status: &'a MeshStatus) -> Vec<Lack<'a>> {
+    fn problems<'a>(&self, status: &'a MeshStatus) -> Vec<ArrivalProblem<'a>> {
         let is_served = |module: &str| {
             status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
         };
 
-        let mut lacking = Vec::new();
+        let mut problems = Vec::new();
         for (node, view) in status.views.iter().chain(&status.away) {
             if self.allows_offline && !view.is_online {
                 continue;
@@ -158,43 +160,44 @@ impl Arrival<'_> {
             // Machines that were invited to come and go are `away` while offline. They are only missed if no
             // other has the module.
             let is_away = status.away.contains_key(node);
-            for (module, found) in view.modules.iter().filter(|(_, found)| found.state != Condition::Applied)
+            for (module, found) in
+                view.modules.iter().filter(|(_, found)| found.state != PolledState::Applied)
             {
                 let counts = self.concerns(node, module) || (self.is_pruned && found.is_leftover);
                 if counts && !(is_away && is_served(module)) {
-                    lacking.push(Lack::of_module(node, module, found));
+                    problems.push(ArrivalProblem::of_module(node, module, found));
                 }
             }
 
             let removals = unconfirmed_removals(&self.done.affected, node, view);
             if view.is_starting && (self.is_pruned || !removals.is_empty()) {
-                lacking.push(Lack::new(node, starting_line(node)));
+                problems.push(ArrivalProblem::new(node, starting_line(node)));
             } else if !is_away {
-                lacking.extend(removals.into_iter().map(|line| Lack::new(node, line)));
+                problems.extend(removals.into_iter().map(|line| ArrivalProblem::new(node, line)));
             }
         }
-        lacking
+        problems
     }
 
     /// The number of machines that are online and that the change concerns.
-    fn reached(&self, status: &MeshStatus) -> usize {
-        let reached = status.views.iter().filter(|(node, view)| {
+    fn reached_machines(&self, status: &MeshStatus) -> usize {
+        let reached_machines = status.views.iter().filter(|(node, view)| {
             let mut modules = view.modules.keys().chain(self.done.affected.keys());
             let has_change = |module: &String| {
-                let is_changed = has(&self.done.affected, node, module);
+                let is_changed = has_machine(&self.done.affected, node, module);
                 is_changed || self.modules.contains(module) && view.modules.contains_key(module)
             };
             view.is_online && modules.any(has_change)
         });
-        reached.count()
+        reached_machines.count()
     }
 }
 
 /// For the commands that make one change: follows the rollouts, and waits for the machines that got it at
 /// once.
-pub(super) async fn follow_active<'a>(
+pub(super) async fn wait_for_single_change<'a>(
     operator: &Operator,
-    done: &Declared,
+    done: &ChangeOutcome,
     modules: impl IntoIterator<Item = &'a String>,
     unchecked: UncheckedArgs,
     json: bool,
@@ -224,7 +227,7 @@ async fn untried_machines(operator: &Operator, started: &StartedRollout) -> Resu
     let store = &operator.store;
     let load =
         async || RolloutView::load(store, &store.latest(), &started.module, Some(&started.rollout.id)).await;
-    let Some(mut view) = patiently(true, load).await? else { return Ok(Vec::new()) };
+    let Some(mut view) = retry_during_failover(true, load).await? else { return Ok(Vec::new()) };
 
     let mut nodes = view.machines.remove(&MachineState::Unchecked).unwrap_or_default();
     nodes.retain(|node| !view.unchecked.contains_key(node));
@@ -233,7 +236,7 @@ async fn untried_machines(operator: &Operator, started: &StartedRollout) -> Resu
 
 /// Fails if a machine has kept its files in one of the rollouts, because of a restore. A rollout passes it
 /// like one that lacks a value.
-async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResult {
+async fn refuse_kept_files(operator: &Operator, done: &ChangeOutcome) -> CommandResult {
     let Operator { connections, store, .. } = operator;
     let snapshot = store.latest();
     let modules: BTreeSet<_> = done.rollouts.iter().map(|started| &started.module).collect();
@@ -243,20 +246,20 @@ async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResul
         return Ok(Exit::Success);
     }
 
-    let views = patiently(true, async || {
+    let views = retry_during_failover(true, async || {
         status_poll(connections, store, &nodes, &mut MachineReplies::default()).await
     })
     .await?;
 
-    let mut lacking = Vec::new();
+    let mut problems = Vec::new();
     for (node, view) in &views {
         for (module, found) in &view.modules {
             if modules.contains(module) && found.restore_command().is_some() {
-                lacking.push(Lack::of_module(node, module, found));
+                problems.push(ArrivalProblem::of_module(node, module, found));
             }
         }
     }
-    Ok(if lacking.is_empty() { Exit::Success } else { not_arrived(&lacking, done) })
+    Ok(if problems.is_empty() { Exit::Success } else { report_not_arrived(&problems, done) })
 }
 
 /// Waits for the machines that get these secrets of modules without a rollout.
@@ -265,7 +268,7 @@ pub(super) async fn wait_for_secrets(
     names: &[impl AsRef<str>],
     unchecked: UncheckedArgs,
 ) -> CommandResult {
-    let operator = site_args.reader().await?;
+    let operator = site_args.connect_to_read().await?;
     let declared = operator.store.load().await?.declared();
 
     let mut nodes = BTreeSet::new();
@@ -276,7 +279,7 @@ pub(super) async fn wait_for_secrets(
             modules.insert(module);
         }
     }
-    wait_until_settled(&operator, &nodes, &modules, &Declared::default(), unchecked).await
+    wait_until_settled(&operator, &nodes, &modules, &ChangeOutcome::default(), unchecked).await
 }
 
 /// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states
@@ -286,7 +289,7 @@ async fn wait_until_settled(
     operator: &Operator,
     nodes: &BTreeSet<String>,
     modules: &BTreeSet<String>,
-    done: &Declared,
+    done: &ChangeOutcome,
     unchecked: UncheckedArgs,
 ) -> CommandResult {
     if nodes.is_empty() {
@@ -294,35 +297,38 @@ async fn wait_until_settled(
     }
 
     let began = Instant::now();
-    let mut settling = Settling { modules, done, unchecked, members: None, answers: BTreeMap::new() };
+    let mut change_wait =
+        SingleChangeWait { modules, done, unchecked, members: None, answers: BTreeMap::new() };
     let mut programs = ProgramWatch::default();
     loop {
-        let asked = began.elapsed();
+        let polled_at = began.elapsed();
         let Operator { connections, store, .. } = operator;
-        let mut views = patiently(true, async || {
+        let mut views = retry_during_failover(true, async || {
             status_poll(connections, store, nodes, &mut MachineReplies::default()).await
         })
         .await?;
 
         // A status poll gives up after `SILENCE` without a reply, and only a connected machine makes it wait
         // that long. That machine counts as offline, but may just be busy with the change.
-        let may_be_busy = began.elapsed() >= asked + SILENCE;
+        let may_be_busy = began.elapsed() >= polled_at + SILENCE;
 
         let interest =
             |_: &str, module: &str| if modules.contains(module) { Interest::Fresh } else { Interest::None };
         programs.update(operator, &mut views, interest).await?;
 
-        if settling.members.is_none() && views.values().any(|view| !view.is_online) {
-            let (joined, _) = patiently(true, async || members(&operator.connections.state).await).await?;
+        if change_wait.members.is_none() && views.values().any(|view| !view.is_online) {
+            let (joined, _) =
+                retry_during_failover(true, async || members(&operator.connections.state).await).await?;
             let present = joined.iter().filter(|member| member.removed.is_none());
-            settling.members = Some(present.map(|member| member.node().to_owned()).collect());
+            change_wait.members = Some(present.map(|member| member.node().to_owned()).collect());
         }
 
-        if let Some(ArrivalVerdict { faults, warnings, skipped }) = settling.judge(&views, asked, may_be_busy)
+        if let Some(ArrivalVerdict { faults, warnings, skipped }) =
+            change_wait.judge(&views, polled_at, may_be_busy)
         {
-            warn(skipped.iter().take(MAX_NAMED).map(|lack| &lack.line));
+            warn(skipped.iter().take(MAX_NAMED).map(|problem| &problem.line));
             warn_unconfirmed(&warnings);
-            return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults, done) });
+            return Ok(if faults.is_empty() { Exit::Success } else { report_not_arrived(&faults, done) });
         }
         pause(nodes.len()).await;
     }
@@ -330,9 +336,9 @@ async fn wait_until_settled(
 
 /// Decides when the wait for a single change ends. A machine that is offline is only a warning, so one missed
 /// status poll must not make it count as offline. Times count from the start of the wait.
-struct Settling<'a> {
+struct SingleChangeWait<'a> {
     modules: &'a BTreeSet<String>,
-    done: &'a Declared,
+    done: &'a ChangeOutcome,
     unchecked: UncheckedArgs,
     /// The machines that have joined. They are only read once a machine doesn't answer.
     members: Option<BTreeSet<String>>,
@@ -342,27 +348,27 @@ struct Settling<'a> {
 
 #[derive(Default)]
 struct ArrivalVerdict<'a> {
-    faults: Vec<Lack<'a>>,
-    warnings: Vec<Lack<'a>>,
-    skipped: Vec<Lack<'a>>,
+    faults: Vec<ArrivalProblem<'a>>,
+    warnings: Vec<ArrivalProblem<'a>>,
+    skipped: Vec<ArrivalProblem<'a>>,
 }
 
-impl Settling<'_> {
-    /// Takes the status poll that began at the time `asked`. Returns `None` if another one is needed.
+impl SingleChangeWait<'_> {
+    /// Returns `None` if another status poll is needed.
     fn judge<'v>(
         &mut self,
         views: &'v BTreeMap<String, MachineView>,
-        asked: Duration,
+        polled_at: Duration,
         may_be_busy: bool,
     ) -> Option<ArrivalVerdict<'v>> {
         for (node, view) in views.iter().filter(|(_, view)| view.is_online) {
-            self.answers.insert(node.clone(), (asked, view.clone()));
+            self.answers.insert(node.clone(), (polled_at, view.clone()));
         }
 
         let mut verdict = ArrivalVerdict::default();
         let mut timeout = Duration::ZERO;
         for (node, view) in views {
-            let view = self.last_answer(node, asked).unwrap_or(view);
+            let view = self.last_answer(node, polled_at).unwrap_or(view);
             if !view.is_online {
                 timeout = timeout.max(self.offline_timeout(node, may_be_busy));
             }
@@ -370,22 +376,22 @@ impl Settling<'_> {
             let omits_module = self.modules.iter().any(|module| !view.modules.contains_key(module));
             if view.is_starting && omits_module {
                 timeout = timeout.max(APPLY_TIMEOUT);
-                verdict.faults.push(Lack::new(node, starting_line(node)));
+                verdict.faults.push(ArrivalProblem::new(node, starting_line(node)));
             } else {
                 let removals = unconfirmed_removals(&self.done.changed, node, view);
-                verdict.warnings.extend(removals.into_iter().map(|line| Lack::new(node, line)));
+                verdict.warnings.extend(removals.into_iter().map(|line| ArrivalProblem::new(node, line)));
             }
 
             for (module, found) in self.open_findings(view) {
                 timeout = timeout.max(timeout_for(found));
                 // The failure may still be the one that `--restore` or `--keep-files` is about to end.
-                if has(&self.done.decided, node, module) {
+                if has_machine(&self.done.removal_choice_machines, node, module) {
                     timeout = timeout.max(SERVICE_TIMEOUT);
                 }
-                // A collector that waits keeps the item of the changed module from being tried.
-                let is_collector =
-                    has(&self.done.affected, node, module) && !has(&self.done.changed, node, module);
-                let holds_item = is_collector && found.state == Condition::Waiting;
+                // While a collector waits, the item of the changed module can't be tried.
+                let is_collector = has_machine(&self.done.affected, node, module)
+                    && !has_machine(&self.done.changed, node, module);
+                let holds_item = is_collector && found.state == PolledState::Waiting;
                 let list = if self.unchecked.allows(found) {
                     &mut verdict.skipped
                 } else if is_fault(found) || holds_item {
@@ -393,16 +399,16 @@ impl Settling<'_> {
                 } else {
                     &mut verdict.warnings
                 };
-                list.push(Lack::of_module(node, module, found));
+                list.push(ArrivalProblem::of_module(node, module, found));
             }
         }
-        (asked >= timeout).then_some(verdict)
+        (polled_at >= timeout).then_some(verdict)
     }
 
     /// An answer holds for a while. A failure holds until the machine says something else.
-    fn last_answer(&self, node: &str, asked: Duration) -> Option<&MachineView> {
+    fn last_answer(&self, node: &str, polled_at: Duration) -> Option<&MachineView> {
         let (answered, view) = self.answers.get(node)?;
-        let is_recent = asked < *answered + BUSY_TIMEOUT;
+        let is_recent = polled_at < *answered + BUSY_TIMEOUT;
         let has_failed = self
             .open_findings(view)
             .any(|(_, found)| found.is_settled && is_fault(found) && !self.unchecked.allows(found));
@@ -421,24 +427,24 @@ impl Settling<'_> {
     /// The modules of the change that a machine hasn't applied, although it should have.
     fn open_findings<'v>(&self, view: &'v MachineView) -> impl Iterator<Item = (&'v String, &'v Finding)> {
         view.modules.iter().filter(|(module, found)| {
-            let is_open = found.state != Condition::Applied && (!found.is_expected || found.is_skipped());
+            let is_open = found.state != PolledState::Applied && (!found.is_expected || found.is_skipped());
             self.modules.contains(*module) && is_open
         })
     }
 }
 
-fn has(nodes_by_module: &BTreeMap<String, BTreeSet<String>>, node: &str, module: &str) -> bool {
+fn has_machine(nodes_by_module: &BTreeMap<String, BTreeSet<String>>, node: &str, module: &str) -> bool {
     nodes_by_module.get(module).is_some_and(|nodes| nodes.contains(node))
 }
 
 fn is_fault(found: &Finding) -> bool {
-    let is_bad = matches!(found.state, Condition::Failed | Condition::Behind | Condition::Unchecked);
+    let is_bad = matches!(found.state, PolledState::Failed | PolledState::Behind | PolledState::Unchecked);
     is_bad || found.is_leftover || found.restore_command().is_some()
 }
 
 fn timeout_for(found: &Finding) -> Duration {
     match found.state {
-        Condition::Offline | Condition::Unknown => Duration::ZERO,
+        PolledState::Offline | PolledState::Unknown => Duration::ZERO,
         _ if found.is_settled => SECRET_TIME,
         _ if is_fault(found) => APPLY_TIMEOUT,
         _ => SERVICE_TIMEOUT,
@@ -463,7 +469,7 @@ fn unconfirmed_removals(
         return Vec::new();
     }
 
-    let state = if view.is_online { Condition::Unknown } else { Condition::Offline };
+    let state = if view.is_online { PolledState::Unknown } else { PolledState::Offline };
     let removed =
         changed.iter().filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
     removed
@@ -474,29 +480,29 @@ fn unconfirmed_removals(
 }
 
 /// Why a change is not confirmed on a machine.
-struct Lack<'a> {
+struct ArrivalProblem<'a> {
     node: &'a str,
     line: String,
     /// The module, if it has failed or its programs don't come up.
-    harmful: Option<String>,
+    failed_module: Option<String>,
     /// The files have arrived, and their programs have been judged.
     is_final: bool,
     is_settled: bool,
     is_skipped: bool,
 }
 
-impl<'a> Lack<'a> {
+impl<'a> ArrivalProblem<'a> {
     const fn new(node: &'a str, line: String) -> Self {
-        Self { node, line, harmful: None, is_final: false, is_settled: false, is_skipped: false }
+        Self { node, line, failed_module: None, is_final: false, is_settled: false, is_skipped: false }
     }
 
     fn of_module(node: &'a str, module: &str, found: &Finding) -> Self {
         let is_harmful =
-            found.state == Condition::Failed || (found.has_files && found.state == Condition::Behind);
+            found.state == PolledState::Failed || (found.has_files && found.state == PolledState::Behind);
         Self {
             node,
             line: format!("{node} {module}: {}: {}", found.state.name(), found.reason),
-            harmful: is_harmful.then(|| module.to_owned()),
+            failed_module: is_harmful.then(|| module.to_owned()),
             is_final: found.has_files && found.is_settled,
             is_settled: found.is_settled,
             is_skipped: found.is_skipped(),
@@ -504,36 +510,37 @@ impl<'a> Lack<'a> {
     }
 }
 
-fn count_machines(lacking: &[Lack<'_>]) -> String {
-    let machines: BTreeSet<_> = lacking.iter().map(|lack| lack.node).collect();
+fn count_machines(problems: &[ArrivalProblem<'_>]) -> String {
+    let machines: BTreeSet<_> = problems.iter().map(|problem| problem.node).collect();
     counted(machines.len(), "machine", "machines")
 }
 
-fn warn_unconfirmed(lacking: &[Lack<'_>]) {
-    if lacking.is_empty() {
+fn warn_unconfirmed(problems: &[ArrivalProblem<'_>]) {
+    if problems.is_empty() {
         return;
     }
 
-    warn(lacking.iter().take(MAX_NAMED).map(|lack| &lack.line));
+    warn(problems.iter().take(MAX_NAMED).map(|problem| &problem.line));
     warn([format!(
         "the change is stored, but not confirmed on {}: to require confirmation, use \
          `quartermaster-mesh apply DIR --wait`",
-        count_machines(lacking)
+        count_machines(problems)
     )]);
 }
 
-fn not_arrived(lacking: &[Lack<'_>], done: &Declared) -> Exit {
-    for lack in lacking.iter().take(MAX_NAMED) {
-        say(&format!("{}\n", escaped(&lack.line)));
+fn report_not_arrived(problems: &[ArrivalProblem<'_>], done: &ChangeOutcome) -> Exit {
+    for problem in problems.iter().take(MAX_NAMED) {
+        say(&format!("{}\n", escaped(&problem.line)));
     }
 
-    let failed = lacking.iter().filter_map(|lack| Some((lack.node, lack.harmful.as_deref()?)));
+    let failed =
+        problems.iter().filter_map(|problem| Some((problem.node, problem.failed_module.as_deref()?)));
     for hint in restore_hints(&done.before.declared(), &done.after, failed) {
         say(&format!("{}\n", escaped(&hint)));
     }
 
-    let machines = count_machines(lacking);
-    if lacking.iter().all(|lack| lack.is_final) {
+    let machines = count_machines(problems);
+    if problems.iter().all(|problem| problem.is_final) {
         fail(&format!("the files were written, but the change is not healthy on {machines}"))
     } else {
         fail(&format!("the change has not arrived on {machines}"))
@@ -567,8 +574,8 @@ mod tests {
         let state = match seen {
             NotJoined | Disconnected | Silent => return MachineView::default(),
             Starting => return MachineView { is_online: true, is_starting: true, ..MachineView::default() },
-            Removing => Some(Condition::Waiting),
-            Failed => Some(Condition::Failed),
+            Removing => Some(PolledState::Waiting),
+            Failed => Some(PolledState::Failed),
             Removed => None,
         };
 
@@ -576,7 +583,7 @@ mod tests {
             state,
             reason: String::new(),
             is_expected: false,
-            is_settled: state == Condition::Failed,
+            is_settled: state == PolledState::Failed,
             is_leftover: true,
             has_files: false,
             repair: None,
@@ -590,9 +597,9 @@ mod tests {
         let nodes = BTreeSet::from(["web1".to_owned()]);
         let modules = ["app".to_owned()].into();
         let changed = [("app".to_owned(), nodes.clone())].into();
-        let done = Declared { changed, ..Declared::default() };
+        let done = ChangeOutcome { changed, ..ChangeOutcome::default() };
         let members = Some(if matches!(status_polls, [(_, NotJoined)]) { BTreeSet::new() } else { nodes });
-        let mut settling = Settling {
+        let mut change_wait = SingleChangeWait {
             modules: &modules,
             done: &done,
             unchecked: UncheckedArgs::default(),
@@ -602,7 +609,7 @@ mod tests {
 
         status_polls.iter().find_map(|(second, seen)| {
             let views = [("web1".to_owned(), view(*seen))].into();
-            let verdict = settling.judge(&views, Duration::from_secs(*second), matches!(seen, Silent))?;
+            let verdict = change_wait.judge(&views, Duration::from_secs(*second), matches!(seen, Silent))?;
             let how = match (verdict.faults.len(), verdict.warnings.len()) {
                 (0, 0) => "confirmed",
                 (0, _) => "unconfirmed",

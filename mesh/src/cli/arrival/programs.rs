@@ -11,10 +11,10 @@ use quartermaster_mesh_proto::health::{ChangeHealth, PlannedPrograms, Verdict, c
 use quartermaster_mesh_proto::plan::Plan;
 use quartermaster_mesh_proto::rollout::TextId;
 
-use crate::cli::rollout::patiently;
+use crate::cli::rollout::retry_during_failover;
 use crate::control::rollout::{HealthObserver, SILENT, WatchResult, WatchTimes, ask_outside_rollout};
 use crate::control::state::{MachineProgress, Snapshot, read_plan};
-use crate::control::status_poll::{Condition, Finding, MachineView};
+use crate::control::status_poll::{Finding, MachineView, PolledState};
 use crate::error::MeshError;
 use crate::operator::Operator;
 
@@ -46,7 +46,7 @@ struct Watch {
 
 impl Watch {
     fn new(times: WatchTimes) -> Self {
-        let found = Finding::of_programs(Condition::Behind, "");
+        let found = Finding::of_programs(PolledState::Behind, "");
         Self { began: Instant::now(), observer: HealthObserver::default(), times, found }
     }
 
@@ -60,14 +60,14 @@ impl Watch {
 
         let before = MachineProgress::default();
         self.found = match self.observer.update(&before, health, self.began.elapsed(), self.times) {
-            None => Finding::of_programs(Condition::Behind, &progress),
-            Some(WatchResult::Healthy) => Finding::of_programs(Condition::Applied, ""),
-            Some(WatchResult::Failed(reason)) => Finding::of_programs(Condition::Failed, &reason),
-            Some(WatchResult::Silent) => Finding::of_programs(Condition::Failed, SILENT),
-            Some(WatchResult::Unchecked(reason)) => Finding::of_programs(Condition::Unchecked, &reason),
+            None => Finding::of_programs(PolledState::Behind, &progress),
+            Some(WatchResult::Healthy) => Finding::of_programs(PolledState::Applied, ""),
+            Some(WatchResult::Failed(reason)) => Finding::of_programs(PolledState::Failed, &reason),
+            Some(WatchResult::Silent) => Finding::of_programs(PolledState::Failed, SILENT),
+            Some(WatchResult::Unchecked(reason)) => Finding::of_programs(PolledState::Unchecked, &reason),
             Some(WatchResult::Skipped(reason)) => Finding::skipped(&reason),
             Some(WatchResult::Incomplete) => {
-                Finding::of_programs(Condition::Unchecked, "the module is missing a value")
+                Finding::of_programs(PolledState::Unchecked, "the module is missing a value")
             }
         };
     }
@@ -93,7 +93,7 @@ impl ProgramWatch {
         let undecided = self.watches.iter_mut().filter(|(_, watch)| !watch.found.is_settled);
         let ask = async |((node, module), watch): (&Place, &mut Watch)| {
             let request = async || ask_outside_rollout(&operator.connections.mesh, node, module).await;
-            watch.update(patiently(true, request).await?);
+            watch.update(retry_during_failover(true, request).await?);
             Ok::<_, MeshError>(())
         };
         stream::iter(undecided).map(Ok).try_for_each_concurrent(AT_ONCE, ask).await?;
@@ -128,7 +128,7 @@ impl ProgramWatch {
 
                 // A machine may get worse while the command waits for others.
                 let is_outdated = |watch: &Watch| {
-                    let is_good = |found: &Finding| found.state == Condition::Applied || found.is_skipped();
+                    let is_good = |found: &Finding| found.state == PolledState::Applied || found.is_skipped();
                     is_good(&watch.found) && !is_good(polled)
                 };
                 let place = (node.clone(), module.clone());
@@ -141,7 +141,7 @@ impl ProgramWatch {
 
     fn times_of(&mut self, snapshot: &Snapshot, node: &str, module: &str) -> Option<WatchTimes> {
         let revisions = snapshot.modules.get(module)?;
-        let id = revisions.revision(snapshot.rollouts(module).side()).plan_of(node)?;
+        let id = revisions.revision(snapshot.rollouts(module).declared_side()).plan_of(node)?;
         *self.times.entry(id).or_insert_with(|| watch_times(&read_plan(revisions.text(id))?))
     }
 }
