@@ -165,7 +165,7 @@ impl ChoriaServerConfig<'_> {
     }
 
     /// The path in a setting, or else `default` beside the configuration file.
-    fn file(&self, name: &str, default: &str) -> PathBuf {
+    fn path_in_setting(&self, name: &str, default: &str) -> PathBuf {
         self.setting(name).map_or_else(|| self.path.with_file_name(default), PathBuf::from)
     }
 
@@ -185,7 +185,7 @@ impl ChoriaServerConfig<'_> {
     }
 
     fn token_file(&self) -> PathBuf {
-        self.file("plugin.security.choria.token_file", "server.jwt")
+        self.path_in_setting("plugin.security.choria.token_file", "server.jwt")
     }
 
     /// Whether the server proves its name with a certificate rather than with a token.
@@ -199,12 +199,13 @@ impl ChoriaServerConfig<'_> {
     /// The server's name and identity, from its certificate and private key.
     fn certificate_identity(&self) -> Result<(String, MachineIdentity), MeshError> {
         // The file may also contain the private key, so only its certificates are passed on.
-        let pem = read_text(&self.file("plugin.security.file.certificate", "ssl/certificate.pem"))?;
+        let pem =
+            read_text(&self.path_in_setting("plugin.security.file.certificate", "ssl/certificate.pem"))?;
         let chain = certificates(&pem).map_err(|error| {
             self.invalid(&format!("the Choria server's certificate cannot be read: {error}"))
         })?;
         let certificate: String = chain.iter().map(|der| armour(der)).collect();
-        let key = read_text(&self.file("plugin.security.file.key", "ssl/private.pem"))?;
+        let key = read_text(&self.path_in_setting("plugin.security.file.key", "ssl/private.pem"))?;
 
         let node = CertificateFacts::first(&certificate).and_then(|facts| facts.common_name);
         let node = node.ok_or_else(|| self.invalid("the Choria server's certificate has no common name"))?;
@@ -217,7 +218,7 @@ impl ChoriaServerConfig<'_> {
         let node = parse_server(&token).map_err(|error| self.invalid(&error.to_string()))?.identity;
 
         let mut seed = Zeroizing::new([0; 32]);
-        let digits = read_text(&self.file("plugin.security.choria.seed_file", "server.seed"))?;
+        let digits = read_text(&self.path_in_setting("plugin.security.choria.seed_file", "server.seed"))?;
         hex::decode_to_slice(digits.trim(), seed.as_mut_slice())
             .map_err(|_| self.invalid("the Choria server's seed is not 64 hexadecimal digits"))?;
 
@@ -240,16 +241,16 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
     }
 
     let began = Instant::now();
-    let mut failed = 0;
+    let mut failed_attempts = 0;
     loop {
         // The key is read for each attempt, because the reply `Removed` replaces it.
         let machine_key = SigningNkey::read(&dir.join(MACHINE_KEY))?;
         let keys = ["client", "engine", "vault"]
             .map(|purpose| machine_key.derive(&format!("{purpose} {pin} {node}")));
-        let asked = settings.request(&keys)?;
+        let join_request = settings.request(&keys)?;
 
         let reply = async {
-            request(&connect_to_join(servers, join_jwt, ca.as_ref()).await?, key::JOIN, &asked).await
+            request(&connect_to_join(servers, join_jwt, ca.as_ref()).await?, key::JOIN, &join_request).await
         };
         let error = match reply.await {
             Ok(JoinReply::Logins { client, engine, .. }) => {
@@ -266,7 +267,7 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
             }
             Ok(JoinReply::Pending) => MeshError::refused(format!(
                 "{node} has joined with other keys before: an operator must run `quartermaster-mesh accept {node} --key {}`",
-                asked.keys.client
+                join_request.keys.client
             )),
             Err(BrokerError::NoAnswer(_)) => MeshError::NoService,
             Err(error) => error.into(),
@@ -274,8 +275,8 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
 
         let Some(left) = timeout.checked_sub(began.elapsed()) else { return Err(error) };
         tracing::warn!(error = causes(&error), "could not join the mesh yet, will retry");
-        sleep(RetryDelays::ENGINE.delay(failed).min(left)).await;
-        failed += 1;
+        sleep(RetryDelays::ENGINE.delay(failed_attempts).min(left)).await;
+        failed_attempts += 1;
     }
 }
 

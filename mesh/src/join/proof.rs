@@ -145,8 +145,8 @@ fn check_invitation(
 ) -> Result<(), ProofError> {
     let Invitation { names, expires, .. } = invitation;
 
-    let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
-    ensure(is_ours, ProofError::ForeignInvitation)?;
+    let is_signed_by_controller = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
+    ensure(is_signed_by_controller, ProofError::ForeignInvitation)?;
 
     ensure(now.seconds() < *expires, ProofError::ExpiredInvitation)?;
 
