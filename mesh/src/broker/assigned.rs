@@ -17,7 +17,7 @@ use quartermaster_mesh_proto::{FieldError, esc, key};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
-use crate::broker::seen::{EntryError, Seen};
+use crate::broker::seen::{EntryError, SeenVersions};
 use crate::broker::{BrokerConnection, StreamEntry};
 
 /// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it
@@ -92,7 +92,7 @@ pub(crate) struct AssignmentWatcher {
     bucket: BucketWatcher,
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
-    seen: Seen,
+    seen_versions: SeenVersions,
     /// The events of the next batch.
     received: Vec<BucketEvent>,
     /// That batch doesn't end before this.
@@ -106,13 +106,13 @@ impl AssignmentWatcher {
     /// Watches the assignments of a node, or of all nodes.
     ///
     /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
-    /// them. `seen` is the state saved by earlier runs, which is used to detect replayed entries and restored
+    /// them. `seen_versions` is the state saved by earlier runs, which is used to detect replayed entries and restored
     /// buckets.
     pub(crate) fn new(
         connection: BrokerConnection,
         node: Option<&str>,
         pins: Vec<PublicNkey>,
-        seen: Seen,
+        seen_versions: SeenVersions,
     ) -> Self {
         if pins.is_empty() {
             tracing::warn!(
@@ -123,10 +123,10 @@ impl AssignmentWatcher {
 
         let keys = node.map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)));
         Self {
-            bucket: BucketWatcher::new(connection.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
+            bucket: BucketWatcher::new(connection.clone(), key::ASSIGNMENTS, &keys, seen_versions.clone()),
             connection,
             pins,
-            seen,
+            seen_versions,
             received: Vec::new(),
             rest_until: Instant::now(),
             arrivals: node.is_some().then(BTreeMap::new),
@@ -144,7 +144,7 @@ impl AssignmentWatcher {
         {
             self.received.extend(more);
         }
-        while self.received.len() < self.seen.serials() / SERIALS_PER_CHANGE
+        while self.received.len() < self.seen_versions.serial_count() / SERIALS_PER_CHANGE
             && let Ok(more) = timeout(FLOOD_PAUSE, self.bucket.next()).await
         {
             self.received.extend(more);
@@ -153,9 +153,10 @@ impl AssignmentWatcher {
         let events = std::mem::take(&mut self.received).into_iter();
         let changes = events.filter_map(|event| self.read(event)).collect();
         // Save before the changes take effect, so that no older assignment is accepted after a crash.
-        self.seen.save();
+        self.seen_versions.save();
 
-        let rest = REST_PER_SERIAL.saturating_mul(self.seen.serials().try_into().unwrap_or(u32::MAX));
+        let rest =
+            REST_PER_SERIAL.saturating_mul(self.seen_versions.serial_count().try_into().unwrap_or(u32::MAX));
         self.rest_until = Instant::now() + rest.min(MAX_REST);
         changes
     }
@@ -240,7 +241,7 @@ impl AssignmentWatcher {
 
     /// True for an unsigned removal of an assignment that was never accepted here.
     fn removes_nothing(&self, key: &str, entry: &StreamEntry) -> bool {
-        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen.has_serial(key)
+        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen_versions.has_serial(key)
     }
 
     /// Parses and verifies an assignment, or its removal if the entry is empty.
@@ -258,7 +259,9 @@ impl AssignmentWatcher {
         // This check comes last, because it also records the serial number.
         if !self.pins.is_empty() {
             let trusted = self.connection.trusted(&self.pins);
-            self.seen.verify_entry(&trusted, key, entry).map_err(AssignmentRefusal::Entry)?;
+            self.seen_versions
+                .verify_and_record_entry(&trusted, key, entry)
+                .map_err(AssignmentRefusal::Entry)?;
         }
 
         if let Some(arrivals) = &mut self.arrivals

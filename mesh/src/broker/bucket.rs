@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::entries::MARK;
-use super::seen::Seen;
+use super::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
 
@@ -63,12 +63,17 @@ pub(crate) struct BucketWatcher {
 }
 
 impl BucketWatcher {
-    pub(crate) fn new(connection: BrokerConnection, bucket: &str, keys: &str, seen: Seen) -> Self {
+    pub(crate) fn new(
+        connection: BrokerConnection,
+        bucket: &str,
+        keys: &str,
+        seen_versions: SeenVersions,
+    ) -> Self {
         let (sender, received) = mpsc::channel(QUEUE);
         Self {
             stream: watch(connection, StreamFilter::bucket(bucket, keys), sender).boxed(),
             received,
-            entries: Entries::new(bucket.to_owned(), seen),
+            entries: Entries::new(bucket.to_owned(), seen_versions),
             began: Instant::now(),
         }
     }
@@ -105,7 +110,7 @@ struct Entries {
     /// Entries are signed, including deletions, so the receiver must verify each of them.
     is_signed: bool,
     /// The revisions and times that are remembered on disk, across restarts.
-    seen: Seen,
+    seen_versions: SeenVersions,
     known: BTreeMap<String, EntryFingerprint>,
     /// The highest revision seen, including earlier runs.
     highest: u64,
@@ -146,13 +151,13 @@ struct HeldRemovals {
 }
 
 impl Entries {
-    fn new(bucket: String, seen: Seen) -> Self {
+    fn new(bucket: String, seen_versions: SeenVersions) -> Self {
         Self {
             prefix: key::kv_subject(&bucket, ""),
             is_signed: matches!(bucket.as_str(), key::ASSIGNMENTS | key::REGISTRY),
-            highest: seen.highest(&bucket),
+            highest: seen_versions.highest_revision(&bucket),
             bucket,
-            seen,
+            seen_versions,
             known: BTreeMap::new(),
             snapshot: None,
             held: None,
@@ -192,7 +197,7 @@ impl Entries {
 
         // In a signed bucket, old entries and deletions are passed on: the receiver judges them by their
         // signatures.
-        let is_outdated = !is_misdirected && !self.is_signed && self.is_outdated(&key, &entry);
+        let is_outdated = !is_misdirected && !self.is_signed && self.detect_outdated_or_record(&key, &entry);
         let has_newer_format = format::of_entry(&entry.headers).is_some_and(|found| found > format::CURRENT);
         let is_deleted = entry.body.is_none() && !self.is_signed && !has_newer_format;
 
@@ -238,17 +243,18 @@ impl Entries {
         Some(BucketEvent::Put { key, revision, entry })
     }
 
-    fn is_outdated(&self, key: &str, entry: &StreamEntry) -> bool {
+    fn detect_outdated_or_record(&self, key: &str, entry: &StreamEntry) -> bool {
         // Revisions start again after a total loss, so a backup from before it can have higher ones, and only
         // the time shows its age. That test is limited to entries with the header `MARK`, which
         // `quartermaster-mesh serve` maintains: if a broker's clock was wrong, it writes them again.
         let may_be_from_backup = self.snapshot.is_some() && entry.headers.get(MARK).is_some();
-        if may_be_from_backup && self.seen.last_time(&self.bucket, key).is_some_and(|last| last > entry.time)
+        if may_be_from_backup
+            && self.seen_versions.last_time(&self.bucket, key).is_some_and(|last| last > entry.time)
         {
             return true;
         }
 
-        self.seen.is_outdated(&self.bucket, key, entry.revision, entry.time)
+        self.seen_versions.detect_outdated_or_record(&self.bucket, key, entry.revision, entry.time)
     }
 
     fn finish_snapshot(&mut self, now: Duration, snapshot: Snapshot, changes: &mut Vec<BucketEvent>) {
@@ -291,7 +297,7 @@ impl Entries {
     fn set_highest(&mut self, highest: u64) {
         if self.highest != highest {
             self.highest = highest;
-            self.seen.note_highest(&self.bucket, highest);
+            self.seen_versions.note_highest_revision(&self.bucket, highest);
         }
     }
 }

@@ -39,7 +39,7 @@ pub enum EntryError {
 
 /// The remembered state, stored in one file. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct SeenVersions {
     file: PathBuf,
     state: Arc<Mutex<SeenState>>,
 }
@@ -64,7 +64,7 @@ struct SeenState {
     replayed: BTreeMap<String, Digest>,
     /// Unknown fields, which a newer version of the client may have written.
     #[serde(flatten)]
-    other: SeenMembers,
+    other: JsonFields,
     #[serde(skip)]
     is_changed: bool,
     #[serde(skip)]
@@ -86,7 +86,7 @@ pub(crate) struct RenderedRevision {
 /// What the files of a module were rendered from. All digests are derived with the machine's key for digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RenderedInputs {
-    /// Its own secrets, by name.
+    /// The module's own secrets, by name.
     pub secrets: BTreeMap<String, TextId>,
     /// The items of other modules, by contributor.
     pub items: BTreeMap<String, TextId>,
@@ -96,13 +96,13 @@ pub(crate) struct RenderedInputs {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InputHistory {
-    /// Those of the last files that the engine is known to have placed.
+    /// The inputs of the last files that the engine is known to have written.
     pub placed: Option<RenderedInputs>,
-    /// The last other ones that it was sent since then.
+    /// The inputs of the last different files that were sent to the engine since then.
     pub sent: Option<RenderedInputs>,
 }
 
-type SeenMembers = serde_json::Map<String, serde_json::Value>;
+type JsonFields = serde_json::Map<String, serde_json::Value>;
 
 impl SeenState {
     fn note_change(&mut self, is_new: bool) {
@@ -114,15 +114,15 @@ impl SeenState {
 
     /// Parses the content of the file. Also returns the number of invalid entries.
     fn read(text: &[u8]) -> serde_json::Result<(Self, usize)> {
-        let mut members: SeenMembers = serde_json::from_slice(text)?;
-        let has_version = members.remove(format::MEMBER).is_some();
+        let mut fields: JsonFields = serde_json::from_slice(text)?;
+        let has_version = fields.remove(format::MEMBER).is_some();
         if !has_version {
-            migrate::upgrade(&mut members);
+            migrate::upgrade(&mut fields);
         }
 
         let mut unreadable = 0;
         let mut removed = BTreeSet::new();
-        if let Some(value) = members.remove("removed") {
+        if let Some(value) = fields.remove("removed") {
             match serde_json::from_value(value) {
                 Ok(keys) => removed = keys,
                 Err(_) => unreadable += 1,
@@ -130,14 +130,14 @@ impl SeenState {
         }
 
         let state = Self {
-            buckets: entries(&mut members, "buckets", &mut unreadable),
-            serials: entries(&mut members, "serials", &mut unreadable),
-            secrets: entries(&mut members, "secrets", &mut unreadable),
-            revisions: entries(&mut members, "revisions", &mut unreadable),
-            inputs: entries(&mut members, "inputs", &mut unreadable),
+            buckets: take_valid_entries(&mut fields, "buckets", &mut unreadable),
+            serials: take_valid_entries(&mut fields, "serials", &mut unreadable),
+            secrets: take_valid_entries(&mut fields, "secrets", &mut unreadable),
+            revisions: take_valid_entries(&mut fields, "revisions", &mut unreadable),
+            inputs: take_valid_entries(&mut fields, "inputs", &mut unreadable),
             replayed: BTreeMap::new(),
             removed,
-            other: members,
+            other: fields,
             is_changed: !has_version,
             changes: Arc::default(),
         };
@@ -146,12 +146,12 @@ impl SeenState {
 }
 
 /// Takes a map out of the file's fields. What is invalid is left out, and counted in `unreadable`.
-fn entries<T: DeserializeOwned>(
-    members: &mut SeenMembers,
+fn take_valid_entries<T: DeserializeOwned>(
+    fields: &mut JsonFields,
     name: &str,
     unreadable: &mut usize,
 ) -> BTreeMap<String, T> {
-    let found = match members.remove(name) {
+    let found = match fields.remove(name) {
         Some(serde_json::Value::Object(found)) => found,
         None => return BTreeMap::new(),
         Some(_) => {
@@ -197,7 +197,6 @@ struct SeenBucket {
     entries: BTreeMap<String, (u64, u64)>,
 }
 
-/// The content of the file.
 #[derive(Serialize)]
 struct SeenFile<'a> {
     format: u64,
@@ -205,7 +204,7 @@ struct SeenFile<'a> {
     state: &'a SeenState,
 }
 
-impl Seen {
+impl SeenVersions {
     /// Refuses a file that a newer version wrote. Services call this when they start, before [`Self::open`].
     pub(crate) fn check_format(file: &Path) -> Result<(), NewerFormat> {
         format::check_file(file, format::MEMBER)
@@ -270,12 +269,11 @@ impl Seen {
     }
 
     /// Returns the highest revision seen in a bucket, or 0.
-    pub fn highest(&self, bucket: &str) -> u64 {
+    pub fn highest_revision(&self, bucket: &str) -> u64 {
         self.state.lock().buckets.get(bucket).map_or(0, |bucket| bucket.highest)
     }
 
-    /// Records the highest revision of a bucket.
-    pub(crate) fn note_highest(&self, bucket: &str, highest: u64) {
+    pub(crate) fn note_highest_revision(&self, bucket: &str, highest: u64) {
         let mut state = self.state.lock();
         state.buckets.entry(bucket.to_owned()).or_default().highest = highest;
         state.note_change(true);
@@ -286,7 +284,7 @@ impl Seen {
     /// is needed to tell an old value from a new one.
     ///
     /// The time alone won't do either, because the broker's clock may step back. So both must be lower.
-    pub fn is_outdated(&self, bucket: &str, key: &str, revision: u64, time: u64) -> bool {
+    pub fn detect_outdated_or_record(&self, bucket: &str, key: &str, revision: u64, time: u64) -> bool {
         let mut state = self.state.lock();
         let entries = &mut state.buckets.entry(bucket.to_owned()).or_default().entries;
         match entries.get(key) {
@@ -307,7 +305,7 @@ impl Seen {
 
     /// Verifies a signed entry, including deletions: it must be signed with one of the trusted keys in
     /// `pins`, and must not be older than the last one of its key.
-    pub(crate) fn verify_entry(
+    pub(crate) fn verify_and_record_entry(
         &self,
         pins: &[PublicNkey],
         key: &str,
@@ -336,8 +334,7 @@ impl Seen {
         Ok(())
     }
 
-    /// The number of keys with a serial number.
-    pub(crate) fn serials(&self) -> usize {
+    pub(crate) fn serial_count(&self) -> usize {
         self.state.lock().serials.len()
     }
 
@@ -367,7 +364,7 @@ impl Seen {
     }
 
     /// The keys with this prefix whose present entries are refused for their age, with their digests.
-    pub(crate) fn replayed(&self, prefix: &str) -> Vec<(String, Digest)> {
+    pub(crate) fn replayed_entries(&self, prefix: &str) -> Vec<(String, Digest)> {
         let state = self.state.lock();
         let entries =
             state.replayed.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
@@ -379,21 +376,21 @@ impl Seen {
         self.state.lock().serials.get(key).copied()
     }
 
-    pub(crate) fn revision(&self, module: &str) -> Option<RenderedRevision> {
+    pub(crate) fn rendered_revision(&self, module: &str) -> Option<RenderedRevision> {
         self.state.lock().revisions.get(module).copied()
     }
 
-    pub(crate) fn note_revision(&self, module: &str, revision: RenderedRevision) {
+    pub(crate) fn note_rendered_revision(&self, module: &str, revision: RenderedRevision) {
         let mut state = self.state.lock();
         let is_new = state.revisions.insert(module.to_owned(), revision) != Some(revision);
         state.note_change(is_new);
     }
 
-    pub(crate) fn inputs(&self, module: &str) -> InputHistory {
+    pub(crate) fn input_history(&self, module: &str) -> InputHistory {
         self.state.lock().inputs.get(module).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn note_inputs(&self, module: &str, history: InputHistory) {
+    pub(crate) fn note_input_history(&self, module: &str, history: InputHistory) {
         let mut state = self.state.lock();
         let is_new = state.inputs.remove(module).unwrap_or_default() != history;
 
@@ -404,12 +401,12 @@ impl Seen {
     }
 
     /// Returns the last version of a secret that was in use.
-    pub fn secret(&self, name: &str) -> Option<u64> {
+    pub fn secret_version(&self, name: &str) -> Option<u64> {
         self.state.lock().secrets.get(name).copied()
     }
 
     /// Records that this version of a secret is in use.
-    pub(crate) fn note_secret(&self, name: &str, version: u64) {
+    pub(crate) fn note_secret_version(&self, name: &str, version: u64) {
         let mut state = self.state.lock();
         let is_new = state.secrets.insert(name.to_owned(), version) != Some(version);
         state.note_change(is_new);
@@ -438,15 +435,18 @@ mod tests {
     fn what_was_seen_is_there_in_the_next_run() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("seen.json");
-        let seen = Seen::open(file.clone());
-        seen.note_highest("config", 42);
-        seen.note_secret("own/forge/pw", 3);
-        assert!(!seen.is_outdated("config", "a", 9, 100));
+        let seen = SeenVersions::open(file.clone());
+        seen.note_highest_revision("config", 42);
+        seen.note_secret_version("own/forge/pw", 3);
+        assert!(!seen.detect_outdated_or_record("config", "a", 9, 100));
         seen.save();
-        let next = Seen::open(file.clone());
-        assert_eq!((next.highest("config"), next.highest("other")), (42, 0));
-        assert_eq!((next.secret("own/forge/pw"), next.secret("own/forge/other")), (Some(3), None));
-        assert!(next.is_outdated("config", "a", 8, 99));
+        let next = SeenVersions::open(file.clone());
+        assert_eq!((next.highest_revision("config"), next.highest_revision("other")), (42, 0));
+        assert_eq!(
+            (next.secret_version("own/forge/pw"), next.secret_version("own/forge/other")),
+            (Some(3), None)
+        );
+        assert!(next.detect_outdated_or_record("config", "a", 8, 99));
     }
 
     #[test]
@@ -460,9 +460,12 @@ mod tests {
             [(newer, 42, (None, Some(7))), (list, 42, none), ("not JSON", 0, none)]
         {
             fs::write(&file, text).unwrap();
-            let seen = Seen::open(file.clone());
-            assert_eq!((seen.highest("config"), (seen.secret("a"), seen.secret("b"))), (highest, secrets));
-            seen.note_secret("c", 1);
+            let seen = SeenVersions::open(file.clone());
+            assert_eq!(
+                (seen.highest_revision("config"), (seen.secret_version("a"), seen.secret_version("b"))),
+                (highest, secrets)
+            );
+            seen.note_secret_version("c", 1);
             seen.save();
             assert_eq!(fs::read_to_string(file.with_extension("unreadable")).unwrap(), text);
             let is_member_kept = fs::read_to_string(&file).unwrap().contains(r#""leases":[1]"#);
@@ -476,22 +479,22 @@ mod tests {
         let file = directory.path().join("seen.json");
         // Reading a directory as a file fails for every user, including root.
         fs::create_dir(&file).unwrap();
-        let seen = Seen::open(file.clone());
-        seen.note_secret("c", 1);
+        let seen = SeenVersions::open(file.clone());
+        seen.note_secret_version("c", 1);
         seen.save();
         assert!(file.with_extension("unreadable").is_dir());
-        assert_eq!(Seen::open(file).secret("c"), Some(1));
+        assert_eq!(SeenVersions::open(file).secret_version("c"), Some(1));
     }
 
     #[test]
     fn in_a_restored_bucket_old_entries_are_told_from_those_set_afterwards() {
         let directory = tempfile::tempdir().unwrap();
-        let seen = Seen::open(directory.path().join("seen.json"));
-        assert!(!seen.is_outdated("b", "a", 9, 100));
-        assert!(!seen.is_outdated("b", "a", 9, 100), "the same once more");
-        assert!(seen.is_outdated("b", "a", 5, 50), "restored");
-        assert!(!seen.is_outdated("b", "a", 6, 200), "set afterwards, with a lower revision");
-        assert!(!seen.is_outdated("b", "a", 7, 150), "the clock of the broker may step back");
+        let seen = SeenVersions::open(directory.path().join("seen.json"));
+        assert!(!seen.detect_outdated_or_record("b", "a", 9, 100));
+        assert!(!seen.detect_outdated_or_record("b", "a", 9, 100), "the same once more");
+        assert!(seen.detect_outdated_or_record("b", "a", 5, 50), "restored");
+        assert!(!seen.detect_outdated_or_record("b", "a", 6, 200), "set afterwards, with a lower revision");
+        assert!(!seen.detect_outdated_or_record("b", "a", 7, 150), "the clock of the broker may step back");
     }
 
     #[test]
@@ -499,17 +502,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("seen.json");
         let pins = [public_of(&SEED)];
-        let seen = Seen::open(file.clone());
-        let verify_entry = |seen: &Seen, entry: &StreamEntry| seen.verify_entry(&pins, "web1.forge", entry);
-        assert_eq!(verify_entry(&seen, &signed(5, "{}")), Ok(()));
+        let seen = SeenVersions::open(file.clone());
+        let verify_and_record_entry = |seen: &SeenVersions, entry: &StreamEntry| {
+            seen.verify_and_record_entry(&pins, "web1.forge", entry)
+        };
+        assert_eq!(verify_and_record_entry(&seen, &signed(5, "{}")), Ok(()));
         assert_eq!(seen.signed_keys("web1."), ["web1.forge"]);
         let unsigned = StreamEntry { headers: HeaderMap::new(), ..signed(6, "") };
-        assert!(verify_entry(&seen, &unsigned).is_err());
-        assert_eq!(verify_entry(&seen, &signed(7, "")), Ok(()));
+        assert!(verify_and_record_entry(&seen, &unsigned).is_err());
+        assert_eq!(verify_and_record_entry(&seen, &signed(7, "")), Ok(()));
         assert_eq!(seen.signed_keys("web1."), [""; 0]);
         seen.save();
-        for seen in [seen, Seen::open(file)] {
-            let refused = verify_entry(&seen, &signed(5, "{}")).unwrap_err().to_string();
+        for seen in [seen, SeenVersions::open(file)] {
+            let refused = verify_and_record_entry(&seen, &signed(5, "{}")).unwrap_err().to_string();
             assert!(refused.contains("lower than the last one seen, 7"), "{refused}");
         }
     }

@@ -23,14 +23,13 @@ use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 
-/// How often `node.seen`, the latest accepted version of each entry, is saved if it has changed.
+/// How often the seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows the assignments. `pins` are the trusted public keys: if there are any, only entries signed with
-/// one of them count. A machine that got its credentials from the command `join` has a `membership`. Its JWT
-/// may only read the machine's own assignments; see [`follow_consumers`].
+/// Follows the assignments.  A machine that got its credentials from the command `join` has a `membership`. Its
+/// JWT may only read the machine's own assignments; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,
     connection: BrokerConnection,
@@ -38,14 +37,14 @@ pub(super) async fn follow_assignments(
     membership: Option<Arc<Membership>>,
 ) -> Result<(), String> {
     let is_pinned = !pins.is_empty();
-    let reads_all = membership.is_none();
-    let only_node = if reads_all { None } else { Some(node.name.as_str()) };
-    let mut watcher = AssignmentWatcher::new(connection, only_node, pins, node.seen.clone());
+    let reads_all_nodes = membership.is_none();
+    let only_node = if reads_all_nodes { None } else { Some(node.name.as_str()) };
+    let mut watcher = AssignmentWatcher::new(connection, only_node, pins, node.seen_versions.clone());
 
     // Both become `None` when the whole bucket has been read once.
     let mut loading = Some(BTreeSet::new());
     let mut consumers = Some(Consumers::default());
-    let mut saving = std::pin::pin!(node.seen.keep_saved(SAVE_EVERY));
+    let mut saving = std::pin::pin!(node.seen_versions.keep_saved(SAVE_EVERY));
 
     loop {
         let changes = tokio::select! {
@@ -54,7 +53,7 @@ pub(super) async fn follow_assignments(
         };
 
         for change in changes {
-            if reads_all {
+            if reads_all_nodes {
                 update_consumers(&node, &mut consumers, &change);
             }
             update_modules(&node, &mut loading, is_pinned, change);
@@ -81,12 +80,13 @@ pub(super) async fn follow_consumers(
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Arc<Membership>,
-    seen: Seen,
+    seen_versions: SeenVersions,
 ) -> Result<(), String> {
     let mut provider = membership.provider.subscribe();
     while provider.wait_for(Option::is_some).await.is_ok() {
         membership.wait_for_provider_role().await;
-        let mut watcher = AssignmentWatcher::new(connection.clone(), None, pins.clone(), seen.clone());
+        let mut watcher =
+            AssignmentWatcher::new(connection.clone(), None, pins.clone(), seen_versions.clone());
         let mut consumers = Some(Consumers::default());
 
         loop {
@@ -123,7 +123,6 @@ fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assig
         state.wake_readers(|_, want| matches!(want, NeededValue::Consumers(_)));
     } else if loading.is_none() && !changed.is_empty() {
         state.wake_readers(|module, want| match want {
-            // A provision is one service that a provider offers, such as a database.
             NeededValue::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
             _ => false,
         });
@@ -147,13 +146,13 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
                 digest: Digest::of(&value),
                 planned: assignment.planned,
                 scope: AssignmentScope::read(&value),
-                is_validated: read_validators(&value).is_ok_and(|commands| !commands.is_empty()),
+                has_validate_command: read_validators(&value).is_ok_and(|commands| !commands.is_empty()),
             };
             node.assign(&module, Some(assigned));
         }
         // Another release has signed the entry of a module that this node has accepted before. It gets a
         // reason of its own, because assigning the module again wouldn't help.
-        Assigned::Refused { key, version: Some(error) } if node.seen.has_serial(&key) => {
+        Assigned::Refused { key, version: Some(error) } if node.seen_versions.has_serial(&key) => {
             let Some(module) = own_module(node, &key) else { return };
             fail_if_unassigned(
                 node,
@@ -196,11 +195,11 @@ fn own_module(node: &Node, key: &str) -> Option<String> {
     (name == node.name).then_some(module)
 }
 
-/// Reports the modules of this node that were assigned when an earlier run ended, which `node.seen`
-/// remembers, and now have neither a valid entry nor a signed removal in the bucket.
+/// Reports the modules of this node that were assigned when an earlier run ended, and now have neither a valid
+/// entry nor a signed removal in the bucket.
 fn report_missing(node: &Node) {
     let prefix = format!("{}.", esc(&node.name));
-    for module in node.seen.signed_keys(&prefix).iter().filter_map(|key| own_module(node, key)) {
+    for module in node.seen_versions.signed_keys(&prefix).iter().filter_map(|key| own_module(node, key)) {
         let what = "its assignment disappeared from the broker, because the bucket was restored from a backup \
             or changed by another client: assign the module again, or unassign it";
         fail_if_unassigned(node, &module, what);
@@ -212,8 +211,13 @@ fn fail_if_unassigned(node: &Node, module: &str, reason: &str) {
     if node.assigned(module).is_none() {
         let planned = Planned::Unreadable(FieldError::new("", reason));
         // No entry has the revision 0, so it identifies an assignment that is lost.
-        let placeholder =
-            OwnAssignment { revision: 0, digest: Digest::of(b""), planned, scope: None, is_validated: false };
+        let placeholder = OwnAssignment {
+            revision: 0,
+            digest: Digest::of(b""),
+            planned,
+            scope: None,
+            has_validate_command: false,
+        };
         node.assign(module, Some(placeholder));
     }
 }
@@ -223,8 +227,9 @@ const SWEEP_EVERY: Duration = Duration::from_hours(1);
 /// After this long without a panic, the next one counts as the first.
 const PANIC_WINDOW: Duration = Duration::from_mins(1);
 /// The periodic writes of each machine get a random offset below this many seconds.
-const PHASES: u64 = 60;
-/// So many modules share an offset. The machine then wakes once for them, and a change waits for no more.
+const PHASE_RANGE_SECONDS: u64 = 60;
+/// Modules that share an offset wake the machine only once, but a change may have to wait for all of their
+/// writes.
 const MODULES_PER_PHASE: u64 = 32;
 
 /// Runs a task for each assigned module.
@@ -232,7 +237,7 @@ pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
     let mut tasks = JoinSet::new();
     let mut running = BTreeSet::new();
     let mut sweep = tokio::time::interval(SWEEP_EVERY);
-    let first_phase = rand::random_range(0..PHASES);
+    let first_phase = rand::random_range(0..PHASE_RANGE_SECONDS);
 
     // Modules that were removed while this task didn't run still have to delete their reports and other
     // entries from the broker.
@@ -242,13 +247,13 @@ pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
     loop {
         for module in changed {
             if running.insert(module.clone()) {
-                let phase = (first_phase + running.len() as u64 / MODULES_PER_PHASE) % PHASES;
+                let phase = (first_phase + running.len() as u64 / MODULES_PER_PHASE) % PHASE_RANGE_SECONDS;
                 tasks.spawn(run_module(Arc::clone(&node), module, Duration::from_secs(phase)));
             }
         }
 
         changed = tokio::select! {
-            () = node.wake.modules.notified() => node.changed_modules(),
+            () = node.wake.modules.notified() => node.take_changed_modules(),
             Some(ended) = tasks.join_next() => {
                 let module = ended.map_err(|_| "the task that processes a module stopped unexpectedly".to_owned())?;
                 running.remove(&module);

@@ -29,8 +29,8 @@ use crate::logged::OrLog as _;
 const QUEUE: usize = 64;
 /// Maximum number of outstanding requests on the connection.
 const MAX_OPEN: usize = 128;
-/// Maximum number of connections for notices. The engine takes 128, and writes and checks need some too.
-const MAX_NOTICES: usize = 32;
+/// The engine accepts 128 connections, and writes and checks need some too.
+const MAX_NOTICE_CONNECTIONS: usize = 32;
 /// Longest line from the engine, in bytes. Replies contain no file contents.
 const MAX_LINE: usize = 8 * 1024 * 1024;
 /// Timeout for connecting and the handshake.
@@ -66,7 +66,7 @@ pub(super) struct EngineRequest {
 pub(super) struct EngineClient {
     queue: Mutex<Option<mpsc::Sender<EngineRequest>>>,
     socket: OnceLock<PathBuf>,
-    notices: Semaphore,
+    notice_permits: Semaphore,
     /// The engine's version in the last handshake.
     version: Mutex<Option<ProgramVersion>>,
 }
@@ -76,7 +76,7 @@ impl Default for EngineClient {
         Self {
             queue: Mutex::default(),
             socket: OnceLock::new(),
-            notices: Semaphore::new(MAX_NOTICES),
+            notice_permits: Semaphore::new(MAX_NOTICE_CONNECTIONS),
             version: Mutex::default(),
         }
     }
@@ -113,7 +113,7 @@ impl EngineClient {
     /// programs of other modules are restarted.
     pub(super) async fn announce(&self, node: &str, notice: RevisionNotice) -> EngineReply {
         let Some(socket) = self.socket.get() else { return EngineReply::Unavailable };
-        let Ok(_permit) = self.notices.acquire().await else { return EngineReply::Unavailable };
+        let Ok(_permit) = self.notice_permits.acquire().await else { return EngineReply::Unavailable };
 
         let exchange = async {
             let mut session = self.connect(socket, node).await?;
@@ -189,7 +189,7 @@ pub(super) async fn observe_programs(socket: &Path, node: &str, module: String) 
 }
 
 /// Asks which modules have a plan or aren't completely removed. Returns `None` if the engine can't say.
-pub(super) async fn removals(socket: &Path, node: &str) -> Option<RemainingModules> {
+pub(super) async fn remaining_modules(socket: &Path, node: &str) -> Option<RemainingModules> {
     let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
     session.send(Op::Remaining).await.or_log("send a request to the engine")?;
 
@@ -302,7 +302,7 @@ impl EngineSession {
             };
             tokio::select! {
                 reply = timeout_at(deadline, self.receive()) => match reply {
-                    Ok(reply) => hand_over(&mut in_flight, reply?)?,
+                    Ok(reply) => deliver_reply(&mut in_flight, reply?)?,
                     Err(_) if in_flight.is_empty() => {}
                     Err(_) => return Err(SessionError::Silent),
                 },
@@ -316,9 +316,9 @@ impl EngineSession {
 }
 
 /// Gives a reply to the caller that waits for it.
-fn hand_over(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<(), SessionError> {
-    let place = in_flight.iter().position(|sent| sent.id == reply.id);
-    let Some(InFlightWrite { caller, .. }) = place.and_then(|place| in_flight.remove(place)) else {
+fn deliver_reply(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<(), SessionError> {
+    let position = in_flight.iter().position(|sent| sent.id == reply.id);
+    let Some(InFlightWrite { caller, .. }) = position.and_then(|position| in_flight.remove(position)) else {
         return Err(SessionError::Invalid("a response to an unknown request".to_owned()));
     };
 

@@ -57,7 +57,7 @@ impl NodeState {
         let mirror = self.mirror(Kind::Collected, "")?;
         // Until all items are known, the collection would be rendered without some of them.
         if !mirror.is_loaded {
-            return Err(mirror.why());
+            return Err(mirror.missing_reason());
         }
 
         let entries = mirror.below(format!("{}.{}.", esc(&self.node), esc(name)));
@@ -91,8 +91,7 @@ impl NodeState {
         self.mirror(Kind::Config, "").is_ok_and(|mirror| mirror.declared.contains(&key))
     }
 
-    /// Returns the names of a module's config values. The manifest beside them is no value, but lists their
-    /// digests.
+    /// Returns the names of a module's config values. The manifest is stored beside them, and is left out.
     pub(super) fn config_names(&self, module: &str) -> Vec<String> {
         let Ok(mirror) = self.mirror(Kind::Config, "") else { return Vec::new() };
         let entries = mirror.below(format!("{}.{}.", esc(&self.node), esc(module)));

@@ -24,7 +24,7 @@ use super::lookup::RegistryView;
 use super::{Node, NodeState};
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEntry};
 
 /// A bucket with values of this kind: config values, collections or bound values.
@@ -54,8 +54,7 @@ pub(super) enum Changed {
 }
 
 impl Mirror {
-    /// Returns why an entry is missing.
-    pub(super) const fn why(&self) -> MissingReason {
+    pub(super) const fn missing_reason(&self) -> MissingReason {
         match (self.is_missing, self.is_loaded) {
             (true, _) => MissingReason::NoBucket,
             (false, true) => MissingReason::NoEntry,
@@ -67,7 +66,7 @@ impl Mirror {
         match self.entries.get(key) {
             Some(Some(value)) => Ok(value),
             Some(None) => Err(MissingReason::Outdated),
-            None => Err(self.why()),
+            None => Err(self.missing_reason()),
         }
     }
 
@@ -144,7 +143,7 @@ pub(super) async fn mirror_buckets(node: Arc<Node>, connection: BrokerConnection
         for bucket in wanted {
             watchers.entry(bucket).or_insert_with_key(|bucket| {
                 node.state().mirrors.insert(bucket.clone(), Mirror::default());
-                BucketWatcher::new(connection.clone(), &bucket.1, &keys, node.seen.clone())
+                BucketWatcher::new(connection.clone(), &bucket.1, &keys, node.seen_versions.clone())
             });
         }
 
@@ -277,7 +276,7 @@ impl NodeState {
             Kind::Config => {
                 let Some(ConfigKey { module, name, .. }) = ConfigKey::read(key) else { return };
                 if name == MANIFEST {
-                    self.check_history(&module);
+                    self.detect_restored_declaration(&module);
 
                     // The manifest says which values belong together, so it affects all of them.
                     self.wake_reader(&module, |_| true);
@@ -324,7 +323,7 @@ pub(super) async fn mirror_registry(
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
 ) -> Result<(), String> {
-    let mut watcher = BucketWatcher::new(connection.clone(), key::REGISTRY, ">", node.seen.clone());
+    let mut watcher = BucketWatcher::new(connection.clone(), key::REGISTRY, ">", node.seen_versions.clone());
     let mut entries: BTreeMap<Kind, RegistryEntry> = BTreeMap::new();
     // Modules only get a complete registry, because a part of it may lack the kinds that they read.
     let mut is_complete = false;
@@ -333,7 +332,7 @@ pub(super) async fn mirror_registry(
         for event in watcher.next().await {
             match event {
                 BucketEvent::Put { key, entry, .. } => {
-                    match read_registry_entry(&node.seen, &connection.trusted(&pins), &key, entry) {
+                    match read_registry_entry(&node.seen_versions, &connection.trusted(&pins), &key, entry) {
                         Ok(Some(entry)) => {
                             entries.insert(entry.kind, entry);
                         }
@@ -372,14 +371,14 @@ fn unregister(entries: &mut BTreeMap<Kind, RegistryEntry>, key: &str) {
 
 /// Verifies and parses an entry of the registry. Returns `None` for a removal.
 fn read_registry_entry(
-    seen: &Seen,
+    seen_versions: &SeenVersions,
     pins: &[PublicNkey],
     key: &str,
     entry: Result<StreamEntry, &str>,
 ) -> Result<Option<RegistryEntry>, String> {
     let entry = entry?;
     if !pins.is_empty() {
-        seen.verify_entry(pins, key, &entry).map_err(|error| error.to_string())?;
+        seen_versions.verify_and_record_entry(pins, key, &entry).map_err(|error| error.to_string())?;
     }
 
     let Some(value) = entry.body.filter(|body| !body.is_empty()) else { return Ok(None) };

@@ -52,7 +52,7 @@ use self::revision::MissingPart;
 use self::secrets::Secrets;
 use self::service::{DigestKey, NodeMetrics, Statuses};
 use crate::broker::fetch::TemplateStore;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 
 /// The shared parts of the client.
 struct Node {
@@ -66,7 +66,7 @@ struct Node {
     /// The key for the digests in reports of contents that have secrets.
     digest_key: DigestKey,
     /// The versions that this and earlier runs have seen, to recognize outdated data.
-    seen: Seen,
+    seen_versions: SeenVersions,
     statuses: Statuses,
     /// Counts the connections to the broker.
     connects: watch::Receiver<u64>,
@@ -100,12 +100,11 @@ struct OwnAssignment {
     planned: Planned,
     /// Set if the module must wait for a manifest, which lists the values that belong to the plan.
     scope: Option<AssignmentScope>,
-    /// One of its files has a `validate` command.
-    is_validated: bool,
+    has_validate_command: bool,
 }
 
 impl OwnAssignment {
-    /// Whether it only stands in for an assignment that the bucket no longer has.
+    /// True for the placeholder of an assignment that the bucket no longer has.
     const fn is_lost(&self) -> bool {
         self.revision == 0
     }
@@ -130,7 +129,7 @@ struct ModuleReader {
 struct ModuleSignals {
     assignment: Notify,
     value: Notify,
-    /// A list has changed to which many modules contribute, such as the consumers of a provider. It is apart
+    /// A list has changed to which many modules contribute, such as the consumers of a provider. It is separate
     /// from `value` because a burst of such changes is collected with its own delay.
     list: Notify,
     /// Something has arrived that may give the module a matching set of plan, values and secrets.
@@ -143,11 +142,11 @@ struct ModuleSignals {
     loading: AtomicU64,
     /// Set while a rollout changes several inputs, which the module must use together.
     held_until: watch::Sender<Option<Instant>>,
-    /// The collections in which it has added, changed or dropped an item since its last turn in a rollout
-    /// began.
+    /// The collections in which the module has added, changed or dropped an item since a rollout began to update
+    /// this machine.
     changed_items: Mutex<BTreeSet<String>>,
-    /// Its items have last changed within a revision, for example with a bound value.
-    has_later_items: AtomicBool,
+    /// This happens, for example, when a bound value changes.
+    have_items_changed_within_revision: AtomicBool,
 }
 
 impl ModuleSignals {
@@ -166,8 +165,7 @@ impl ModuleSignals {
         self.input.notify_one();
     }
 
-    /// Waits until no rollout holds the module back.
-    async fn released(&self) {
+    async fn wait_until_released(&self) {
         let mut held = self.held_until.subscribe();
         loop {
             let until = *held.borrow_and_update();
@@ -191,7 +189,7 @@ impl ModuleSignals {
 struct NodeState {
     node: String,
     assigned: BTreeMap<String, Arc<OwnAssignment>>,
-    /// Modules whose assignment has changed since the last call of [`Node::changed_modules`].
+    /// Modules whose assignment has changed since the last call of [`Node::take_changed_modules`].
     changed: BTreeSet<String>,
     /// The latest revision read from the assignments bucket.
     revision: u64,
@@ -298,7 +296,7 @@ impl Node {
         templates: TemplateStore,
         metrics: NodeMetrics,
         digest_key: DigestKey,
-        seen: Seen,
+        seen_versions: SeenVersions,
         connects: watch::Receiver<u64>,
     ) -> Self {
         let state = NodeState {
@@ -310,7 +308,7 @@ impl Node {
             registry: RegistryView::unknown(MissingReason::NotLoaded),
             mirrors: BTreeMap::new(),
             mirror_changes: 0,
-            secrets: Secrets::new(seen.clone()),
+            secrets: Secrets::new(seen_versions.clone()),
             readers: BTreeMap::new(),
             announcements: BTreeSet::new(),
         };
@@ -326,7 +324,7 @@ impl Node {
             metrics,
             digest_key,
             statuses: Statuses::default(),
-            seen,
+            seen_versions,
             connects,
             has_assignments: watch::Sender::new(false),
             has_config: watch::Sender::new(false),
@@ -397,14 +395,19 @@ impl Node {
     }
 
     /// Waits until an assignment is replaced or removed.
-    async fn replaced(&self, module: &str, signals: &ModuleSignals, current: &Arc<OwnAssignment>) {
+    async fn wait_until_reassigned(
+        &self,
+        module: &str,
+        signals: &ModuleSignals,
+        current: &Arc<OwnAssignment>,
+    ) {
         while self.assigned(module).is_some_and(|assigned| Arc::ptr_eq(&assigned, current)) {
             signals.assignment.notified().await;
         }
     }
 
     /// Returns the assigned modules whose assignment has changed since the last call.
-    fn changed_modules(&self) -> BTreeSet<String> {
+    fn take_changed_modules(&self) -> BTreeSet<String> {
         let mut state = self.state();
         let changed = std::mem::take(&mut state.changed);
         changed.into_iter().filter(|module| state.is_assigned(module)).collect()
@@ -472,7 +475,7 @@ impl Node {
         state.registry = registry;
         // Secrets can only be requested once the registry says where the vault is.
         let is_vault_known = state.vault().is_some();
-        state.secrets.set_ready(now, is_vault_known);
+        state.secrets.set_vault_known(now, is_vault_known);
 
         for reader in state.readers.values() {
             reader.signals.value_changed();

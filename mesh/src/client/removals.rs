@@ -24,7 +24,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The pause otherwise. The engine may fail to remove a module that this run of the client never had.
 const IDLE_PAUSE: Duration = Duration::from_mins(1);
 /// A removal that takes longer is reported as waiting.
-const USUAL_TIME: Duration = Duration::from_secs(2);
+const SLOW_REMOVAL: Duration = Duration::from_secs(2);
 
 /// The modules that the engine still has, each with the reason if its removal has failed.
 type EngineModules = BTreeMap<String, Option<String>>;
@@ -66,8 +66,8 @@ pub(super) async fn follow_removals(node: Arc<Node>, socket: PathBuf) -> Result<
     loop {
         // The leftovers are read first, because the reply says nothing about a removal that begins later.
         let known = node.statuses.leftovers().into_keys().collect();
-        let remaining = engine::removals(&socket, &node.name).await;
-        node.update_leftovers(known, remaining.as_ref(), began.elapsed() > USUAL_TIME);
+        let remaining = engine::remaining_modules(&socket, &node.name).await;
+        node.update_leftovers(known, remaining.as_ref(), began.elapsed() > SLOW_REMOVAL);
         if let Some(remaining) = &remaining {
             node.adopt_removals(remaining);
         }
@@ -125,7 +125,8 @@ impl Node {
         for module in
             remaining.keys().filter(|module| !state.has_plan(module) && !known.contains_key(*module))
         {
-            let is_unassigned = module_key(&self.name, module).is_ok_and(|key| self.seen.is_removed(&key));
+            let is_unassigned =
+                module_key(&self.name, module).is_ok_and(|key| self.seen_versions.is_removed(&key));
             if is_unassigned || state.is_assigned(module) {
                 self.begin_removal(module);
             }

@@ -51,7 +51,7 @@ impl RenderedRevision {
         })
     }
 
-    /// What to remember once the `next` revision is rendered, or `None` if that would undo this one.
+    /// What to remember once the `next` revision is rendered, or `None` if rendering it would revert this one.
     pub(super) fn followed_by(self, next: Self) -> Option<Self> {
         if next.change >= self.change {
             return Some(next);
@@ -63,16 +63,16 @@ impl RenderedRevision {
 impl NodeState {
     /// Call this when a module's manifest changes. If the declaration has lost the revision that the module
     /// has, the vault may have lost its secrets too, so those in memory can't be used without asking again.
-    pub(super) fn check_history(&mut self, module: &str) {
+    pub(super) fn detect_restored_declaration(&mut self, module: &str) {
         let stored = self.config(module, MANIFEST).ok();
         let Some(manifest) = stored.and_then(|text| decode::<Manifest>(text).or_log("read a manifest"))
         else {
             return;
         };
-        let Some(rendered) = self.secrets.seen.revision(module) else { return };
+        let Some(rendered) = self.secrets.seen_versions.rendered_revision(module) else { return };
 
         if lacks_change(&manifest.changes, rendered.change) {
-            self.secrets.contexts.doubt(module);
+            self.secrets.contexts.invalidate_answers(module);
         }
     }
 }
@@ -82,7 +82,7 @@ impl Node {
     pub(super) fn newer_inputs(&self, state: &NodeState) -> BTreeMap<String, NewerInputs> {
         let mut newer = BTreeMap::<String, NewerInputs>::new();
 
-        for (key, refused) in self.seen.replayed(&format!("{}.", esc(&self.name))) {
+        for (key, refused) in self.seen_versions.replayed_entries(&format!("{}.", esc(&self.name))) {
             let Some([_, module]) = key::parts(&key) else { continue };
             // The digest of nothing stands for a removal.
             let assigned =
@@ -90,7 +90,7 @@ impl Node {
             if assigned != refused {
                 let inputs = newer.entry(module).or_default();
                 inputs.has_declaration = true;
-                inputs.serial = self.seen.serial(&key);
+                inputs.serial = self.seen_versions.serial(&key);
             }
         }
 

@@ -5,8 +5,8 @@
 //! answer of the vault has a context with the batches that it fits and the versions that the module's secrets
 //! had at that moment.
 //!
-//! The client compares all three parts before each write. A secret whose context doesn't fit is requested
-//! again at once, and then like one without an answer.
+//! The client compares all three parts before each write. A secret whose context doesn't fit is requested again
+//! at once, and after that with the backoff of an unanswered request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ struct AnsweredSecret {
 
 impl AnsweredSecret {
     /// Whether `other` shows that the vault has a newer version of this secret, whose name is `name`.
-    fn is_overtaken_by(&self, other: &Self, name: &str) -> bool {
+    fn is_superseded_by(&self, other: &Self, name: &str) -> bool {
         // Answers from before the request don't count. The vault may since have been restored from a backup,
         // and the module would wait for ever for a version that it no longer has.
         if other.answered_at < self.asked_at {
@@ -75,7 +75,7 @@ pub(super) struct SecretContexts {
     open: BTreeMap<SecretName, u64>,
     answers: BTreeMap<SecretName, AnsweredSecret>,
     /// By module: the last request that was sent before a restore was noticed.
-    doubted: BTreeMap<String, u64>,
+    suspect_requests: BTreeMap<String, u64>,
 }
 
 impl SecretContexts {
@@ -95,8 +95,8 @@ impl SecretContexts {
     }
 
     /// Makes a module ask for its secrets again before it uses them.
-    pub(super) fn doubt(&mut self, module: &str) {
-        self.doubted.insert(module.to_owned(), self.requests);
+    pub(super) fn invalidate_answers(&mut self, module: &str) {
+        self.suspect_requests.insert(module.to_owned(), self.requests);
     }
 
     /// The version that the vault had of a secret when it last answered, even without a value.
@@ -123,10 +123,14 @@ impl SecretContexts {
             // The other names are credentials between two modules, which are part of no revision.
             let SecretName::Own { module, name, .. } = name else { return false };
 
-            let is_doubted = self.doubted.get(module).is_some_and(|last| own.asked_at <= *last);
-            let is_overtaken = answers.iter().any(|(_, other)| own.is_overtaken_by(other, name));
+            let is_from_before_restore =
+                self.suspect_requests.get(module).is_some_and(|last| own.asked_at <= *last);
+            let is_superseded = answers.iter().any(|(_, other)| own.is_superseded_by(other, name));
             let has_other_batch = batch.is_some_and(|batch| !own.context.batches.contains(&batch));
-            is_doubted || is_overtaken || has_other_batch || own.context.groups.as_ref() != groups
+            is_from_before_restore
+                || is_superseded
+                || has_other_batch
+                || own.context.groups.as_ref() != groups
         };
 
         answers.iter().filter(|(name, own)| is_outdated(name, own)).map(|(name, _)| (*name).clone()).collect()
@@ -142,7 +146,7 @@ impl NodeState {
         assigned: &OwnAssignment,
         found: &mut BTreeMap<NeededValue, ValueState>,
     ) -> Result<(), MissingPart> {
-        if !found.keys().any(is_input) {
+        if !found.keys().any(is_part_of_revision) {
             return Ok(());
         }
 
@@ -215,8 +219,7 @@ impl NodeState {
     }
 }
 
-/// Whether a value is part of a revision.
-pub(super) const fn is_input(want: &NeededValue) -> bool {
+pub(super) const fn is_part_of_revision(want: &NeededValue) -> bool {
     matches!(want, NeededValue::Config(_) | NeededValue::Vault(SecretName::Own { .. }))
 }
 

@@ -100,16 +100,15 @@ struct RequestState {
     open: bool,
     queued: bool,
     /// A newer plan arrived while a request was running.
-    again: bool,
-    /// Version that the vault announced while a request was running. If the response is older, the value is
-    /// requested again.
-    changed: Option<u64>,
+    has_newer_plan: bool,
+    /// If the response is older than this version, the value is requested again.
+    announced_during_request: Option<u64>,
     /// The highest version that the vault has announced.
     announced: Option<u64>,
     /// When to retry.
     due: Option<Duration>,
     /// Number of consecutive answers that led to a retry.
-    failed: u32,
+    failures: u32,
 }
 
 /// What follows from an answer of the vault.
@@ -162,8 +161,8 @@ impl SecretRequests {
             SecretEvent::Reconnected => {
                 // Requests that may have failed for lack of a connection needn't wait for their backoff.
                 for (name, entry) in &mut self.entries {
-                    if entry.wanted && entry.due.is_some() && !entry.is_settled() {
-                        entry.failed = 0;
+                    if entry.wanted && entry.due.is_some() && !entry.has_definite_answer() {
+                        entry.failures = 0;
                         entry.enqueue(name, &mut self.queue);
                     }
                 }
@@ -208,7 +207,7 @@ impl SecretRequests {
             }
 
             if entry.open {
-                entry.again |= has_plan_changed;
+                entry.has_newer_plan |= has_plan_changed;
             } else {
                 entry.enqueue(name, &mut self.queue);
             }
@@ -231,11 +230,11 @@ impl SecretRequests {
             return;
         }
 
-        entry.failed = 0;
+        entry.failures = 0;
         entry.announced = entry.announced.max(Some(version));
 
         if entry.open {
-            entry.changed = entry.changed.max(Some(version));
+            entry.announced_during_request = entry.announced_during_request.max(Some(version));
         } else if entry.wanted {
             entry.enqueue(name, &mut self.queue);
         } else {
@@ -272,14 +271,14 @@ impl SecretRequests {
         self.open = self.open.saturating_sub(1);
 
         // The announcement of a change may arrive after a response that already includes the change.
-        let is_behind = match (&answer, entry.changed.take()) {
+        let is_behind = match (&answer, entry.announced_during_request.take()) {
             (Some(VaultReply::Value(_, version)), Some(changed)) => *version < changed,
             (_, changed) => changed.is_some(),
         };
 
         let AnswerOutcome { value, backoff } = entry.take_answer(now, name, answer, effects);
-        entry.due = backoff.map(|backoff| now.mono + backoff.delay(entry.failed));
-        entry.failed = if backoff.is_some() { entry.failed + 1 } else { 0 };
+        entry.due = backoff.map(|backoff| now.mono + backoff.delay(entry.failures));
+        entry.failures = if backoff.is_some() { entry.failures + 1 } else { 0 };
 
         if let Some(value) = value
             && entry.current.as_ref() != Some(&value)
@@ -288,7 +287,7 @@ impl SecretRequests {
             effects.push(SecretEffect::Tell(name.clone(), value));
         }
 
-        let has_newer_plan = std::mem::take(&mut entry.again);
+        let has_newer_plan = std::mem::take(&mut entry.has_newer_plan);
         if (has_newer_plan || is_behind) && entry.wanted {
             entry.enqueue(name, &mut self.queue);
         } else if is_behind {
@@ -380,7 +379,7 @@ impl RequestState {
     }
 
     /// Returns true if the vault gave an answer that only a change at the vault, or time, can alter.
-    const fn is_settled(&self) -> bool {
+    const fn has_definite_answer(&self) -> bool {
         matches!(
             self.current,
             Some(

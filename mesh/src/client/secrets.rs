@@ -28,7 +28,7 @@ use super::revision::SecretContexts;
 use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
 use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node, NodeState};
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEvent, watch};
 use crate::signer::SigningNkey;
 
@@ -44,7 +44,7 @@ pub(super) struct Secrets {
     /// Decides what to request. It starts over with the task that sends the requests; `values` stay.
     requests: SecretRequests,
     /// Remembers the versions in use across restarts, so that an older one is recognized.
-    pub(super) seen: Seen,
+    pub(super) seen_versions: SeenVersions,
     values: BTreeMap<SecretName, ValueState>,
     /// The secrets of modules for which the vault's last answer was older than one that was used, or was
     /// withheld.
@@ -53,8 +53,7 @@ pub(super) struct Secrets {
     pub(super) contexts: SecretContexts,
     /// The modules that use each secret, with the revisions of their assignments.
     users: BTreeMap<SecretName, BTreeMap<String, u64>>,
-    /// True if the registry says where to send requests.
-    is_ready: bool,
+    is_vault_known: bool,
     /// The next requests, each with the revision of the assignments bucket to which it refers.
     next: Vec<(SecretName, u64)>,
 }
@@ -64,21 +63,21 @@ fn names(wants: &BTreeSet<NeededValue>) -> impl Iterator<Item = &SecretName> {
     wants.iter().filter_map(|want| if let NeededValue::Vault(name) = want { Some(name) } else { None })
 }
 
-/// The name under which [`Seen`] has the [`SecretContext::source_version`] of a secret for these groups.
+/// The name under which [`SeenVersions`] has the [`SecretContext::source_version`] of a secret for these groups.
 fn source_name(name: &SecretName, groups: Option<&[String]>) -> String {
     format!("{name} for [{}]", groups.unwrap_or_default().join(" "))
 }
 
 impl Secrets {
-    pub(super) fn new(seen: Seen) -> Self {
+    pub(super) fn new(seen_versions: SeenVersions) -> Self {
         Self {
             requests: SecretRequests::default(),
-            seen,
+            seen_versions,
             values: BTreeMap::new(),
             outdated: BTreeSet::new(),
             contexts: SecretContexts::default(),
             users: BTreeMap::new(),
-            is_ready: false,
+            is_vault_known: false,
             next: Vec::new(),
         }
     }
@@ -97,14 +96,19 @@ impl Secrets {
 
     pub(super) fn used_versions(&self, name: &SecretName, groups: Option<&[String]>) -> UsedVersions {
         UsedVersions {
-            answer: self.seen.secret(&name.to_string()).unwrap_or_default(),
-            source: self.seen.secret(&source_name(name, groups)).unwrap_or_default(),
+            answer: self.seen_versions.secret_version(&name.to_string()).unwrap_or_default(),
+            source: self.seen_versions.secret_version(&source_name(name, groups)).unwrap_or_default(),
         }
     }
 
     /// Compares an answer about a module's secret with what this machine has used, and records the result.
     /// Returns true if the secret is outdated.
-    fn check_age(&mut self, name: &SecretName, answer: &VaultReply, context: Option<&SecretContext>) -> bool {
+    fn note_if_outdated(
+        &mut self,
+        name: &SecretName,
+        answer: &VaultReply,
+        context: Option<&SecretContext>,
+    ) -> bool {
         let version = match answer {
             VaultReply::Value(_, version) => Some(*version),
             VaultReply::Absent => None,
@@ -129,8 +133,9 @@ impl Secrets {
 
         self.outdated.remove(name);
         if let Some((source, version)) = source.zip(version) {
-            // Only the version is sealed with the value, and is known not to lie far in the future.
-            self.seen.note_secret(&source_name(name, groups), source.min(version));
+            // `source` is capped, because only `version` is sealed with the value and known not to lie far in
+            // the future.
+            self.seen_versions.note_secret_version(&source_name(name, groups), source.min(version));
         }
         false
     }
@@ -172,14 +177,14 @@ impl Secrets {
 
     /// Requests these secrets, unless their values are known.
     fn request(&mut self, now: Moment, names: Vec<SecretName>) {
-        if !self.is_ready {
+        if !self.is_vault_known {
             return;
         }
 
         let wanted = |name: &SecretName| {
             let revisions = self.users.get(name).into_iter().flat_map(BTreeMap::values);
             let revision = revisions.max().copied().unwrap_or_default();
-            Wanted { revision, version: self.seen.secret(&name.to_string()) }
+            Wanted { revision, version: self.seen_versions.secret_version(&name.to_string()) }
         };
         let wants = names.iter().map(|name| (name.clone(), wanted(name))).collect();
         self.handle(now, SecretEvent::Want(wants));
@@ -192,10 +197,9 @@ impl Secrets {
         }
     }
 
-    /// Sets whether the registry says where to send requests.
-    pub(super) fn set_ready(&mut self, now: Moment, is_ready: bool) {
-        let was_ready = std::mem::replace(&mut self.is_ready, is_ready);
-        if !was_ready {
+    pub(super) fn set_vault_known(&mut self, now: Moment, is_vault_known: bool) {
+        let was_vault_known = std::mem::replace(&mut self.is_vault_known, is_vault_known);
+        if !was_vault_known {
             self.request(now, self.users.keys().cloned().collect());
         }
     }
@@ -217,7 +221,7 @@ impl Secrets {
                     self.next.push((name, revision));
                 }
                 SecretEffect::Tell(name, found) => {
-                    if self.users.contains_key(&name) && self.is_news(&name, &found) {
+                    if self.users.contains_key(&name) && self.should_replace(&name, &found) {
                         self.values.insert(name.clone(), found);
                         changed.insert(name);
                     }
@@ -226,7 +230,9 @@ impl Secrets {
                     tracing::warn!(%name, version, held, "{OUTDATED}");
                 }
                 SecretEffect::Lost(name) => tracing::warn!(%name, "{OUTDATED}"),
-                SecretEffect::Use(name, version) => self.seen.note_secret(&name.to_string(), version),
+                SecretEffect::Use(name, version) => {
+                    self.seen_versions.note_secret_version(&name.to_string(), version)
+                }
             }
         }
         changed
@@ -234,8 +240,7 @@ impl Secrets {
 
     /// Whether `found` replaces what modules have. A known value stays until the vault has a better answer.
     /// `requests` has the same rule, but forgets its values when it starts over.
-    fn is_news(&self, name: &SecretName, found: &ValueState) -> bool {
-        // `Unproven`: the vault can't verify this node. `Outdated`: it only has an older version.
+    fn should_replace(&self, name: &SecretName, found: &ValueState) -> bool {
         let is_no_answer = matches!(
             found,
             ValueState::Unproven(_) | ValueState::Missing(MissingReason::NoAnswer | MissingReason::Outdated)
@@ -253,8 +258,8 @@ impl NodeState {
     fn take_secret_requests(&mut self) -> Vec<(SecretName, u64)> {
         let mut requests = std::mem::take(&mut self.secrets.next);
         for (name, revision) in &mut requests {
-            // `Pair` is the credential of a module that uses a service of one on this node. It is named by
-            // that user's assignment, which may be newer, so the latest known revision is sent.
+            // A consumer's credential is named by the consumer's assignment, which may be newer than the
+            // provider's. So the latest known revision is sent.
             if matches!(name, SecretName::Pair(_)) {
                 *revision = self.revision.max(*revision);
             }
@@ -297,7 +302,7 @@ impl Node {
 
         let was_outdated = state.secrets.outdated.contains(&name);
         let is_own = matches!(name, SecretName::Own { .. });
-        let is_lost = is_own && state.secrets.check_age(&name, &answer, context.as_ref());
+        let is_lost = is_own && state.secrets.note_if_outdated(&name, &answer, context.as_ref());
         if state.secrets.outdated.contains(&name) != was_outdated {
             state.wake_users(&[name.clone()].into());
         }
@@ -421,8 +426,8 @@ mod tests {
 
     impl TestSecrets {
         fn new() -> Self {
-            let mut secrets = Secrets::new(Seen::open("/does/not/exist".into()));
-            secrets.set_ready(NOW, true);
+            let mut secrets = Secrets::new(SeenVersions::open("/does/not/exist".into()));
+            secrets.set_vault_known(NOW, true);
             Self { secrets, wants: BTreeMap::new() }
         }
 
@@ -507,9 +512,9 @@ mod tests {
     #[test]
     fn nothing_is_requested_before_the_registry_says_where() {
         let mut drive = TestSecrets::new();
-        drive.secrets.set_ready(NOW, false);
+        drive.secrets.set_vault_known(NOW, false);
         assert_eq!(drive.want("forge", &[A], 1), 0);
-        drive.secrets.set_ready(NOW, true);
+        drive.secrets.set_vault_known(NOW, true);
         assert_eq!(drive.requests(), 1);
     }
 }

@@ -19,8 +19,8 @@ use crate::signer::SigningNkey;
 
 /// Timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How far a version, which is a timestamp, may be ahead of this node's clock, in milliseconds.
-const MAX_AHEAD: u64 = 5 * 60 * 1_000;
+/// How far a version, which is a timestamp, may be ahead of this node's clock.
+const MAX_CLOCK_SKEW_MILLIS: u64 = 5 * 60 * 1_000;
 
 /// The result of a request.
 #[derive(Debug, Clone)]
@@ -81,8 +81,8 @@ impl VaultClient {
         now: WallClock,
     ) -> (VaultReply, Option<SecretContext>) {
         let key = self.key.public();
-        let question = GetRequest { name: name.clone(), key, revision, nonce: rand::random() };
-        let request = question.encode();
+        let get_request = GetRequest { name: name.clone(), key, revision, nonce: rand::random() };
+        let request = get_request.encode();
         let subject = format!("{}.{}", source.request, self.connection.account().name());
         let headers = self.machine.sign_request(now, &subject, &request);
 
@@ -96,24 +96,30 @@ impl VaultClient {
             Ok(SecretAnswer { reply, context }) => (Ok(reply), context),
             Err(fault) => (Err(fault), None),
         };
-        (self.open(&question, reply, now), context)
+        (self.open(&get_request, reply, now), context)
     }
 
     /// Decrypts a response, and checks that its value was sealed for this request.
-    fn open(&self, question: &GetRequest, reply: Result<GetReply, FieldError>, now: WallClock) -> VaultReply {
-        let name = &question.name;
+    fn open(
+        &self,
+        get_request: &GetRequest,
+        reply: Result<GetReply, FieldError>,
+        now: WallClock,
+    ) -> VaultReply {
+        let name = &get_request.name;
         match reply {
             Ok(GetReply::Sealed { sealed, version }) => {
                 let opened = self.key.open(&sealed).unwrap_or_default();
-                let Some(value) = question.value_in(version, &opened) else {
+                let Some(value) = get_request.value_in(version, &opened) else {
                     tracing::warn!(%name, "rejected the vault's response, because it was not encrypted for \
                         this request");
                     return VaultReply::NoReply;
                 };
 
-                // Older versions are rejected from now on, so a version in the far future would block all
-                // later values. With 0 as the last serial number, `next_serial` is `now` in milliseconds.
-                let latest_plausible = next_serial(0, now).saturating_add(MAX_AHEAD);
+                // Older versions are rejected from now on, so a version in the far future would block all later
+                // values.
+                let now_millis = next_serial(0, now);
+                let latest_plausible = now_millis.saturating_add(MAX_CLOCK_SKEW_MILLIS);
                 let version = version.min(latest_plausible);
                 VaultReply::Value(Value::bytes(value.to_vec()), version)
             }

@@ -346,10 +346,10 @@ pub(super) fn undo_action(plans: &EnginePlans, entry: &FileEntry) -> Option<OnCh
     let action = entry.history.on_change.as_ref()?;
     let module = &entry.record.module;
     let is_restored = matches!(plans.cause(module), ChangeCause::Rollback | ChangeCause::Restore);
-    let is_undone = is_restored || !plans.exists(module);
+    let is_reverted = is_restored || !plans.exists(module);
 
     Some(match action.started_unit() {
-        Some(unit) if is_undone && entry.history.was_stopped && !plans.starts(unit) => OnChange::stop(unit),
+        Some(unit) if is_reverted && entry.history.was_stopped && !plans.starts(unit) => OnChange::stop(unit),
         _ => action.clone(),
     })
 }

@@ -21,19 +21,19 @@ pub(super) struct Announced {
     /// A rollback has brought the revision back.
     pub is_rollback: bool,
     /// Nothing has changed but secrets or items that were rolled back.
-    pub is_undone: bool,
+    pub is_input_rollback: bool,
     pub is_blocked: bool,
 }
 
 impl FileWriter {
     /// Selects the checkpoints of what was announced, and notes whether the next write is a rollback.
     pub(super) fn follow(&mut self, module: &str, announced: Announced) -> Result<(), DatabaseError> {
-        let Announced { revision, inputs, is_rollback, is_undone, is_blocked } = announced;
+        let Announced { revision, inputs, is_rollback, is_input_rollback, is_blocked } = announced;
         let rolled_back_to = is_rollback.then_some(revision);
 
         let is_new_rollback =
             is_rollback && self.database().change_of(module).rolled_back_to != rolled_back_to;
-        if let Some(inputs) = inputs.filter(|_| !is_undone && !is_new_rollback) {
+        if let Some(inputs) = inputs.filter(|_| !is_input_rollback && !is_new_rollback) {
             self.drop_past_checkpoint(module, inputs)?;
         }
         self.enter(module, revision, inputs)?;
@@ -43,7 +43,7 @@ impl FileWriter {
             return Ok(());
         }
         let was_refused = self.database().checkpoints(module).iter().any(|one| Some(one.revision) == inputs);
-        self.expect_files(module, rolled_back_to, is_undone && !was_refused)
+        self.expect_files(module, rolled_back_to, is_input_rollback && !was_refused)
     }
 
     /// Makes the present files those that a rollback brings back, if it returns to what is blocked now.
@@ -57,19 +57,19 @@ impl FileWriter {
     }
 
     /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back. With
-    /// `is_undone`, they follow a rollback of secrets or of another module's items.
+    /// `is_input_rollback`, they follow a rollback of secrets or of another module's items.
     pub(super) fn expect_files(
         &mut self,
         module: &str,
         rolled_back_to: Option<RevisionId>,
-        is_undone: bool,
+        is_input_rollback: bool,
     ) -> Result<(), DatabaseError> {
         let has_checkpoint = self.database().checkpoints(module).iter().any(Checkpoint::is_current);
 
         self.store.edit_change(module, |record| {
             let is_known = record.rolled_back_to == rolled_back_to;
             let is_due = if is_known { record.is_rollback_due } else { !has_checkpoint };
-            record.is_rollback_due = is_undone || (rolled_back_to.is_some() && is_due);
+            record.is_rollback_due = is_input_rollback || (rolled_back_to.is_some() && is_due);
             record.rolled_back_to = rolled_back_to;
         })
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_mesh::broker::seen::Seen;
+use quartermaster_mesh::broker::seen::SeenVersions;
 use quartermaster_mesh_proto::key;
 use quartermaster_test_support::repository;
 use redb::TableDefinition;
@@ -124,8 +124,8 @@ fn seen_inputs_survive() {
         fs::copy(&sample, &file).unwrap();
 
         // A new entry makes it write the file again.
-        let seen = Seen::open(file.clone());
-        assert!(!seen.is_outdated("new", "key", 1, 1));
+        let seen = SeenVersions::open(file.clone());
+        assert!(!seen.detect_outdated_or_record("new", "key", 1, 1));
         seen.save();
 
         let saved = read(&file);
@@ -142,15 +142,22 @@ fn seen_revisions_survive() {
         for file in ["web1/client/seen.json", "web1/engine/seen.json", "vault/store.seen.json"] {
             // The second time, the file has today's format.
             for _ in 0..2 {
-                assert_eq!(Seen::open(sample.at(file)).highest(key::ASSIGNMENTS), 7, "{release} {file}");
+                assert_eq!(
+                    SeenVersions::open(sample.at(file)).highest_revision(key::ASSIGNMENTS),
+                    7,
+                    "{release} {file}"
+                );
             }
             assert_eq!(sample.json(file)["format"], 2);
             for extension in ["", "unreadable"] {
                 assert!(!sample.at(file).with_extension(extension).exists(), "{release} {file}");
             }
         }
-        let client = Seen::open(sample.at("web1/client/seen.json"));
-        assert_eq!([key::CONFIG, key::REGISTRY, "db_bound"].map(|bucket| client.highest(bucket)), [3, 13, 1]);
+        let client = SeenVersions::open(sample.at("web1/client/seen.json"));
+        assert_eq!(
+            [key::CONFIG, key::REGISTRY, "db_bound"].map(|bucket| client.highest_revision(bucket)),
+            [3, 13, 1]
+        );
         assert_eq!(sample.json("web1/client/seen.json")["serials"], stored["serials"]);
     }
 }

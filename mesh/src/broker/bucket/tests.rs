@@ -40,9 +40,9 @@ fn release(entries: &mut Entries, seconds: u64) -> String {
 
 /// Returns the state of a new watcher if an earlier run saw this revision.
 fn started(highest: u64) -> Entries {
-    let seen = Seen::open("/does/not/exist".into());
-    seen.note_highest("b", highest);
-    Entries::new("b".to_owned(), seen)
+    let seen_versions = SeenVersions::open("/does/not/exist".into());
+    seen_versions.note_highest_revision("b", highest);
+    Entries::new("b".to_owned(), seen_versions)
 }
 
 fn loaded() -> Entries {
@@ -76,7 +76,7 @@ fn changes_come_after_the_snapshot() {
     let mut entries = loaded();
     let events = [entry("a", 3), marker("b", 4), marker("c", 5), entry("b", 6)];
     assert_eq!(run(&mut entries, 0, events), "+a@3 -b +b@6");
-    assert_eq!(entries.seen.highest("b"), 6);
+    assert_eq!(entries.seen_versions.highest_revision("b"), 6);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_bucket_that_is_lost_is_no_removal_for_ten_minutes() {
     assert_eq!(run(&mut entries, 400, [entry("a", 1)]), "", "it is back as it was");
     assert_eq!(release(&mut entries, 699), "");
     assert_eq!(release(&mut entries, 700), "-b loaded");
-    assert_eq!((entries.held_until(), entries.seen.highest("b")), (None, 1));
+    assert_eq!((entries.held_until(), entries.seen_versions.highest_revision("b")), (None, 1));
     assert_eq!(run(&mut entries, 701, [entry("b", 2), marker("a", 3)]), "+b@2 -a");
 }
 

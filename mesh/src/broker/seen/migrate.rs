@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use quartermaster_mesh_proto::key;
 use serde_json::{Value, json};
 
-use super::SeenMembers;
+use super::JsonFields;
 
 /// Largest file with one revision, in bytes: 20 digits and a line feed.
 const MAX_REVISION_FILE: u64 = 21;
 
 /// Converts the fields of a file without a version.
-pub(super) fn upgrade(members: &mut SeenMembers) {
-    let Some(buckets) = members.get_mut("buckets").and_then(Value::as_object_mut) else { return };
+pub(super) fn upgrade(fields: &mut JsonFields) {
+    let Some(buckets) = fields.get_mut("buckets").and_then(Value::as_object_mut) else { return };
 
     for bucket in buckets.values_mut() {
         if let Some(highest) = bucket.as_u64() {

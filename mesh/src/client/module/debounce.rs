@@ -9,15 +9,15 @@
 use std::time::Duration;
 
 /// Delay of a change after a quiet period, to batch it with changes that arrive together.
-const SOON: Duration = Duration::from_millis(10);
+const DELAY_AFTER_QUIET: Duration = Duration::from_millis(10);
 /// In a burst, changes are processed after none has arrived for this long.
-const BURST: Duration = Duration::from_millis(100);
+const BURST_DELAY: Duration = Duration::from_millis(100);
 /// Longer delay for lists that many modules and nodes contribute to.
-const LIST_BURST: Duration = Duration::from_millis(200);
+const LIST_BURST_DELAY: Duration = Duration::from_millis(200);
 /// Maximum delay of a change, except when a program was notified recently.
-const AT_MOST: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// A period is quiet if no change was processed for this long.
-const QUIET: Duration = Duration::from_secs(1);
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Minimum interval between notifications of a program. It limits how often a program is restarted.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,16 +38,16 @@ pub(super) struct Debounce {
 impl Debounce {
     /// Records a change. `is_list` is true for a list to which many modules contribute.
     pub(super) fn changed(&mut self, now: Duration, is_list: bool) {
-        let is_long_ago = |at: Duration| now.saturating_sub(at) >= QUIET;
+        let is_long_ago = |at: Duration| now.saturating_sub(at) >= QUIET_PERIOD;
         let is_quiet = self.started.is_none_or(is_long_ago) && self.wrote.is_none_or(is_long_ago);
         let wait = match (is_quiet, is_list) {
-            (true, _) => SOON,
-            (false, false) => BURST,
-            (false, true) => LIST_BURST,
+            (true, _) => DELAY_AFTER_QUIET,
+            (false, false) => BURST_DELAY,
+            (false, true) => LIST_BURST_DELAY,
         };
 
         let first = *self.first.get_or_insert(now);
-        let mut due = (now + wait).min(first + AT_MOST);
+        let mut due = (now + wait).min(first + MAX_DELAY);
         if let Some(notified) = self.notified {
             due = due.max(notified + NOTIFY_INTERVAL);
         }

@@ -1,4 +1,4 @@
-//! Recognises the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
+//! Recognizes the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
 //! of other modules. The engine is told, so that no `validate` command can refuse them.
 //!
 //! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a rollback
@@ -21,7 +21,7 @@ use crate::client::service::DigestKey;
 
 /// The secrets, and the contributors of items, whose last change was a rollback.
 #[derive(Default)]
-struct RolledBack {
+struct RolledBackInputs {
     secrets: BTreeSet<String>,
     contributors: BTreeSet<String>,
 }
@@ -33,103 +33,108 @@ impl RenderedInputs {
     }
 
     /// Whether these inputs differ from the `earlier` ones, and only by rollbacks.
-    fn undoes(&self, earlier: &Self, rolled_back: &RolledBack) -> bool {
+    fn is_rollback_of(&self, earlier: &Self, rolled_back: &RolledBackInputs) -> bool {
         self != earlier
             && self.others == earlier.others
-            && changed(&earlier.secrets, &self.secrets).is_subset(&rolled_back.secrets)
-            && changed(&earlier.items, &self.items).is_subset(&rolled_back.contributors)
+            && changed_names(&earlier.secrets, &self.secrets).is_subset(&rolled_back.secrets)
+            && changed_names(&earlier.items, &self.items).is_subset(&rolled_back.contributors)
     }
 }
 
 /// The names that were added, dropped or changed.
-fn changed(old: &BTreeMap<String, TextId>, new: &BTreeMap<String, TextId>) -> BTreeSet<String> {
+fn changed_names(old: &BTreeMap<String, TextId>, new: &BTreeMap<String, TextId>) -> BTreeSet<String> {
     let names = old.keys().chain(new.keys());
     names.filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
 }
 
 impl InputHistory {
-    /// What the `next` inputs replace. If they are the placed ones, that can only be those that were sent
-    /// since: the engine may have placed them without the client learning of it.
-    fn replaced_by(&self, next: &RenderedInputs) -> Option<&RenderedInputs> {
-        let placed = self.placed.as_ref()?;
-        if placed == next { self.sent.as_ref() } else { Some(placed) }
+    /// If `next` equals the inputs of the last written files, it can only replace those that were sent since:
+    /// the engine may have written them without the client learning of it.
+    fn inputs_replaced_by(&self, next: &RenderedInputs) -> Option<&RenderedInputs> {
+        let written = self.placed.as_ref()?;
+        if written == next { self.sent.as_ref() } else { Some(written) }
     }
 }
 
-fn keyed(key: &DigestKey, content: &[u8]) -> TextId {
+fn keyed_digest(key: &DigestKey, content: &[u8]) -> TextId {
     TextId::of(key.digest(content, true))
 }
 
-fn digest_of(key: &DigestKey, value: &StoredValue) -> TextId {
+fn value_digest(key: &DigestKey, value: &StoredValue) -> TextId {
     match value {
-        StoredValue::Json(json) => keyed(key, json.get().as_bytes()),
-        StoredValue::Secret(secret) => keyed(key, secret.as_bytes()),
-        StoredValue::Bound(served) => keyed(key, &encode(served)),
-        StoredValue::Items(texts) => keyed(key, &encode(texts)),
+        StoredValue::Json(json) => keyed_digest(key, json.get().as_bytes()),
+        StoredValue::Secret(secret) => keyed_digest(key, secret.as_bytes()),
+        StoredValue::Bound(served) => keyed_digest(key, &encode(served)),
+        StoredValue::Items(texts) => keyed_digest(key, &encode(texts)),
         StoredValue::Consumers(consumers) => {
             let bindings = consumers.iter().map(|consumer| SecretName::Pair(consumer.binding.clone()));
             let names: Vec<_> = bindings.map(|name| name.to_string()).collect();
-            keyed(key, &encode(&names))
+            keyed_digest(key, &encode(&names))
         }
     }
 }
 
 impl Module {
     /// Returns `None` if the module reads neither a secret of its own nor a collection.
-    pub(super) fn inputs_of(
+    pub(super) fn input_digests(
         &self,
         assigned: &OwnAssignment,
         found: &BTreeMap<NeededValue, ValueState>,
     ) -> Option<RenderedInputs> {
-        let can_be_undone = |want: &NeededValue| {
+        let can_be_rolled_back = |want: &NeededValue| {
             matches!(want, NeededValue::Vault(SecretName::Own { .. }) | NeededValue::Collection(_))
         };
-        if !found.keys().any(can_be_undone) {
+        if !found.keys().any(can_be_rolled_back) {
             return None;
         }
 
         let key = &self.node.digest_key;
         let mut secrets = BTreeMap::new();
         let mut contributions = BTreeMap::<String, Vec<(&String, &String)>>::new();
-        let mut others = vec![Some(TextId::from(&assigned.digest))];
+        let mut other_digests = vec![Some(TextId::from(&assigned.digest))];
         for (want, state) in found {
             match (want, state) {
                 (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
-                    secrets.insert(name.to_string(), digest_of(key, value));
+                    secrets.insert(name.to_string(), value_digest(key, value));
                 }
                 // The rollback of a secret's first value leads back to its absence.
                 (NeededValue::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
                 (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
-                    // Its own items follow from its other inputs.
+                    // The module's own items follow from its other inputs.
                     for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
                         contributions.entry(module.clone()).or_default().push((name, text));
                     }
                 }
-                (_, ValueState::Here(value)) => others.push(Some(digest_of(key, value))),
-                _ => others.push(None),
+                (_, ValueState::Here(value)) => other_digests.push(Some(value_digest(key, value))),
+                _ => other_digests.push(None),
             }
         }
 
-        let items = contributions.into_iter().map(|(module, texts)| (module, keyed(key, &encode(&texts))));
-        Some(RenderedInputs { secrets, items: items.collect(), others: keyed(key, &encode(&others)) })
+        let item_digests =
+            contributions.into_iter().map(|(module, texts)| (module, keyed_digest(key, &encode(&texts))));
+        Some(RenderedInputs {
+            secrets,
+            items: item_digests.collect(),
+            others: keyed_digest(key, &encode(&other_digests)),
+        })
     }
 
     /// Whether these inputs only differ from those of the present files because secrets or items were rolled
     /// back.
-    pub(super) fn is_undone(&self, next: &RenderedInputs) -> bool {
-        let history = self.node.seen.inputs(&self.name);
-        let Some(earlier) = history.replaced_by(next) else { return false };
+    pub(super) fn is_input_rollback(&self, next: &RenderedInputs) -> bool {
+        let history = self.node.seen_versions.input_history(&self.name);
+        let Some(earlier) = history.inputs_replaced_by(next) else { return false };
 
-        let mut secrets = changed(&earlier.secrets, &next.secrets);
+        let mut secrets = changed_names(&earlier.secrets, &next.secrets);
         secrets.retain(|name| self.has_rolled_back_secret(name));
-        let mut contributors = changed(&earlier.items, &next.items);
+        let mut contributors = changed_names(&earlier.items, &next.items);
         contributors.retain(|module| self.has_rolled_back_items(module));
 
-        next.undoes(earlier, &RolledBack { secrets, contributors })
+        next.is_rollback_of(earlier, &RolledBackInputs { secrets, contributors })
     }
 
-    /// Call this if the files can't be rendered. If a secret is not set, the next notice names the inputs
-    /// without it, so that the engine keeps the present files for a rollback of its first value.
+    /// Call this if the files can't be rendered. If a secret is not set, the engine is told the inputs without
+    /// it, so that it keeps the present files for a rollback of the secret's first value.
     pub(super) fn note_absent_secrets(
         &mut self,
         assigned: &OwnAssignment,
@@ -141,10 +146,10 @@ impl Module {
         };
 
         if found.iter().any(is_absent)
-            && let Some(inputs) = self.inputs_of(assigned, found)
+            && let Some(inputs) = self.input_digests(assigned, found)
         {
-            self.notices.inputs = Some(inputs.id());
-            self.notices.is_undone = self.is_undone(&inputs);
+            self.revision_notice.inputs = Some(inputs.id());
+            self.revision_notice.is_input_rollback = self.is_input_rollback(&inputs);
         }
     }
 
@@ -153,20 +158,22 @@ impl Module {
         self.node.state().secrets.contexts.is_rolled_back(&name)
     }
 
-    /// Call this before files are sent. It is saved at once, because their program may restart the client.
-    pub(super) fn note_sent(&self, next: &RenderedInputs) {
-        let seen = &self.node.seen;
-        let history = seen.inputs(&self.name);
+    /// Call this before files are sent. The inputs are saved at once, because the files' `on-change` action may
+    /// restart the client.
+    pub(super) fn note_sent_inputs(&self, next: &RenderedInputs) {
+        let seen_versions = &self.node.seen_versions;
+        let history = seen_versions.input_history(&self.name);
 
         let is_known = history.placed.as_ref() == Some(next) || history.sent.as_ref() == Some(next);
         if history.placed.is_some() && !is_known {
-            seen.note_inputs(&self.name, InputHistory { sent: Some(next.clone()), ..history });
-            seen.save();
+            seen_versions
+                .note_input_history(&self.name, InputHistory { sent: Some(next.clone()), ..history });
+            seen_versions.save();
         }
     }
 
-    pub(super) fn note_placed(&self, placed: Option<RenderedInputs>) {
-        self.node.seen.note_inputs(&self.name, InputHistory { placed, sent: None });
+    pub(super) fn note_written_inputs(&self, inputs: Option<RenderedInputs>) {
+        self.node.seen_versions.note_input_history(&self.name, InputHistory { placed: inputs, sent: None });
     }
 }
 
@@ -199,11 +206,13 @@ mod tests {
             ("a rollback that is over", "111", None, "pw port", false),
         ] {
             let names: BTreeSet<_> = rolled_back.split(' ').map(str::to_owned).collect();
-            let rolled_back = RolledBack { secrets: names.clone(), contributors: names };
+            let rolled_back = RolledBackInputs { secrets: names.clone(), contributors: names };
             let history = InputHistory { placed: Some(inputs(placed)), sent: sent.map(inputs) };
 
             let next = inputs("111");
-            let found = history.replaced_by(&next).is_some_and(|earlier| next.undoes(earlier, &rolled_back));
+            let found = history
+                .inputs_replaced_by(&next)
+                .is_some_and(|earlier| next.is_rollback_of(earlier, &rolled_back));
             assert_eq!(found, expected, "{why}");
         }
     }

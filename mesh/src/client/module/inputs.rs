@@ -17,7 +17,7 @@ use crate::broker::backoff::RetryDelays;
 use crate::broker::seen::RenderedRevision;
 use crate::client::OwnAssignment;
 use crate::client::lookup::{RegistryView, ValueState};
-use crate::client::revision::{MissingPart, Requested, is_input};
+use crate::client::revision::{MissingPart, Requested, is_part_of_revision};
 use crate::client::service::ModuleState;
 
 /// A shorter wait is part of any change, and not worth a report from every machine.
@@ -38,14 +38,14 @@ impl Module {
         loop {
             // A rollback may have begun in the meantime. It holds the module back while it changes the
             // inputs.
-            self.signals.released().await;
+            self.signals.wait_until_resumed().await;
             let manifest = self.manifest(assigned, wants);
             let missing = match self.node.read(&self.name, assigned, wants) {
                 // The manifest changed during the read, so it isn't known which one the values match.
                 Ok(_) if self.manifest(assigned, wants) != manifest => continue,
                 Ok(inputs) => {
                     // The engine is told later which revision they belong to.
-                    self.notices.manifest = manifest;
+                    self.revision_notice.manifest = manifest;
                     return inputs;
                 }
                 Err(missing) => missing,
@@ -77,12 +77,12 @@ impl Module {
     /// Records that the files are rendered from these values. Fails if they would undo a newer revision,
     /// because the declaration was restored from a backup.
     pub(super) fn accept_revision(&self, prepared: &Prepared, values: &Values<'_>) -> Result<(), Blocked> {
-        let seen = &self.node.seen;
-        let manifest = self.notices.manifest.as_ref();
+        let seen_versions = &self.node.seen_versions;
+        let manifest = self.revision_notice.manifest.as_ref();
         let next = manifest
             .and_then(|manifest| RenderedRevision::of(manifest, &values.found, &self.node.digest_key));
         let Some(next) = next else { return Ok(()) };
-        let last = seen.revision(&self.name);
+        let last = seen_versions.rendered_revision(&self.name);
 
         if let Err(incomplete) = values.complete(prepared) {
             // The items of an older revision must not reach other modules either.
@@ -96,10 +96,10 @@ impl Module {
             ));
         };
 
-        seen.note_revision(&self.name, accepted);
+        seen_versions.note_rendered_revision(&self.name, accepted);
         if last.is_some() {
             // After a crash, the files must not be newer than what the client remembers.
-            seen.save();
+            seen_versions.save();
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Module {
     /// The manifest, if the module reads a config value or a secret of its own. Other values are not part of
     /// a revision.
     fn manifest(&self, assigned: &OwnAssignment, wants: &BTreeSet<NeededValue>) -> Option<Manifest> {
-        if !wants.iter().any(is_input) {
+        if !wants.iter().any(is_part_of_revision) {
             return None;
         }
         self.node.state().manifest(&self.name, assigned).unwrap_or_default()

@@ -21,9 +21,8 @@ use crate::client::lookup::{StoredValue, ValueState};
 /// What a module contributes to collections.
 #[derive(Clone, Default)]
 pub(super) struct OwnItems {
-    /// The collections in which it has items. One that can't be rendered at the moment keeps its published
-    /// text.
-    keep: BTreeSet<String>,
+    /// An item that can't be rendered at the moment keeps its published text.
+    collections: BTreeSet<String>,
     rendered: Vec<CollectionItem>,
 }
 
@@ -36,8 +35,8 @@ pub(super) struct ItemDigests(BTreeMap<String, (TextId, ItemOrigin)>);
 
 impl ItemDigests {
     /// Returns the collections that differ from the last call. After a start, that is all of them.
-    fn update(&mut self, OwnItems { keep, rendered }: &OwnItems, origin: ItemOrigin) -> Vec<String> {
-        let dropped = self.0.extract_if(.., |collection, _| !keep.contains(collection));
+    fn update(&mut self, OwnItems { collections, rendered }: &OwnItems, origin: ItemOrigin) -> Vec<String> {
+        let dropped = self.0.extract_if(.., |collection, _| !collections.contains(collection));
         let mut changed: Vec<_> = dropped.map(|(collection, _)| collection).collect();
 
         for CollectionItem { collection, text, .. } in rendered {
@@ -51,7 +50,7 @@ impl ItemDigests {
     }
 
     /// Whether this revision has given all these items before.
-    fn are_repeated(&self, items: &OwnItems, origin: ItemOrigin) -> bool {
+    fn are_from_same_revision(&self, items: &OwnItems, origin: ItemOrigin) -> bool {
         let is_repeated =
             |item: &CollectionItem| self.0.get(&item.collection).is_some_and(|(_, last)| *last == origin);
         !items.rendered.is_empty() && items.rendered.iter().all(is_repeated)
@@ -64,7 +63,7 @@ impl Module {
     pub(super) fn render_items(&self, prepared: &Prepared, values: &mut Values<'_>) -> OwnItems {
         let mut items = OwnItems::default();
         for item in &prepared.items {
-            items.keep.insert(item.collection.clone());
+            items.collections.insert(item.collection.clone());
             if values.complete_for(&item.rendered).is_err() {
                 continue;
             }
@@ -92,16 +91,15 @@ impl Module {
         items
     }
 
-    /// Whether the items go out although the files can't be rendered: if they only lack a value, and no
-    /// command is going to validate them.
-    pub(super) fn needs_no_files(assigned: &OwnAssignment, incomplete: &Incomplete) -> bool {
+    /// True if the files only lack a value, and no command is going to validate them.
+    pub(super) fn may_publish_items_without_files(assigned: &OwnAssignment, incomplete: &Incomplete) -> bool {
         let Incomplete::Missing(missing) = incomplete else { return false };
-        let may_last = missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded);
-        may_last && !assigned.is_validated
+        let is_lasting = missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded);
+        is_lasting && !assigned.has_validate_command
     }
 
     /// Whether a rollback has brought back the revision that a module has.
-    pub(super) fn is_rolled_back(&self, module: &str) -> bool {
+    pub(super) fn has_rolled_back_revision(&self, module: &str) -> bool {
         let state = self.node.state();
         let manifest =
             state.assigned.get(module).and_then(|assigned| state.manifest(module, assigned).ok()?);
@@ -110,31 +108,33 @@ impl Module {
 
     /// Whether these are the first items of a revision that a rollback has brought back. Later ones are a change
     /// like any other.
-    pub(super) fn undoes_items(&self, items: &OwnItems) -> bool {
-        self.is_rolled_back(&self.name) && !self.items.are_repeated(items, self.item_origin())
+    pub(super) fn is_item_rollback(&self, items: &OwnItems) -> bool {
+        self.has_rolled_back_revision(&self.name)
+            && !self.items.are_from_same_revision(items, self.item_origin())
     }
 
     /// Whether the last change of another module's items was a rollback.
     pub(super) fn has_rolled_back_items(&self, module: &str) -> bool {
         let signals = self.node.state().readers.get(module).map(|reader| Arc::clone(&reader.signals));
-        let has_later_items = signals.is_some_and(|signals| signals.has_later_items.load(Ordering::SeqCst));
-        self.is_rolled_back(module) && !has_later_items
+        let have_items_changed_within_revision =
+            signals.is_some_and(|signals| signals.have_items_changed_within_revision.load(Ordering::SeqCst));
+        self.has_rolled_back_revision(module) && !have_items_changed_within_revision
     }
 
     fn item_origin(&self) -> ItemOrigin {
-        (self.revision, self.notices.manifest.as_ref().map(Manifest::values_id))
+        (self.revision, self.revision_notice.manifest.as_ref().map(Manifest::values_id))
     }
 
     pub(super) fn publish_items(&mut self, items: OwnItems) {
         let origin = self.item_origin();
-        let are_repeated = self.items.are_repeated(&items, origin);
+        let are_from_same_revision = self.items.are_from_same_revision(&items, origin);
         let changed = self.items.update(&items, origin);
         if !changed.is_empty() {
-            self.signals.has_later_items.store(are_repeated, Ordering::SeqCst);
+            self.signals.have_items_changed_within_revision.store(are_from_same_revision, Ordering::SeqCst);
         }
 
         self.signals.changed_items.lock().extend(changed);
-        self.node.record(|records| records.set_items(&self.name, items.keep, items.rendered));
+        self.node.record(|records| records.set_items(&self.name, items.collections, items.rendered));
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
             contributor: "port".to_owned(),
             text: text.to_owned(),
         };
-        OwnItems { keep: ["rules".to_owned()].into(), rendered: vec![item] }
+        OwnItems { collections: ["rules".to_owned()].into(), rendered: vec![item] }
     }
 
     #[test]
@@ -159,10 +159,10 @@ mod tests {
 
         // The rollback still waits for a bound value.
         digests.update(&OwnItems { rendered: Vec::new(), ..items("") }, (3, None));
-        assert!(!digests.are_repeated(&items("good"), (3, None)));
+        assert!(!digests.are_from_same_revision(&items("good"), (3, None)));
 
         assert_eq!(digests.update(&items("good"), (3, None)), ["rules"]);
-        assert!(digests.are_repeated(&items("later"), (3, None)));
-        assert!(!digests.are_repeated(&items("later"), (3, Some(TextId(1)))));
+        assert!(digests.are_from_same_revision(&items("later"), (3, None)));
+        assert!(!digests.are_from_same_revision(&items("later"), (3, Some(TextId(1)))));
     }
 }

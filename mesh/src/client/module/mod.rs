@@ -34,8 +34,8 @@ use quartermaster_mesh_render::render::{Incomplete, MissingKey, Skipped, Values}
 
 use self::debounce::Debounce;
 use self::items::{ItemDigests, OwnItems};
-use self::notices::Notices;
-use self::writing::{Applied, RenderedContent, Touched, Writing};
+use self::notices::RevisionNoticeState;
+use self::writing::{Applied, RenderedContent, WriteEffects, WriteState};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::fetch::Unavailable;
 use crate::broker::seen::RenderedInputs;
@@ -58,7 +58,7 @@ enum Blocked {
     /// At least one file or program failed.
     NotWritten {
         reason: String,
-        touched: Touched,
+        effects: WriteEffects,
     },
     /// The engine is unavailable, or has another version of the plan.
     Engine(MissingReason),
@@ -108,13 +108,13 @@ pub(super) struct Module {
     templates: Option<(TemplatesPlan, Arc<Templates>)>,
     checked: Option<CheckedPlan>,
     rendered: Option<RenderedFiles>,
-    writing: Writing,
-    notices: Notices,
+    writing: WriteState,
+    revision_notice: RevisionNoticeState,
     items: ItemDigests,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
-    engine_failed: u32,
-    /// The users of this module's services that the last rendering left out for lack of a usable credential,
-    /// so that each is logged only once.
+    engine_failures: u32,
+    /// The consumers that the last rendering left out for lack of a usable credential, so that each is logged
+    /// only once.
     skipped: Skipped,
     last_report: Option<Arc<Report>>,
     /// Since when each value has been missing, by kind and name.
@@ -134,10 +134,10 @@ impl Module {
             templates: None,
             checked: None,
             rendered: None,
-            writing: Writing::with_phase(phase),
-            notices: Notices::default(),
+            writing: WriteState::with_phase(phase),
+            revision_notice: RevisionNoticeState::default(),
             items: ItemDigests::default(),
-            engine_failed: 0,
+            engine_failures: 0,
             skipped: Skipped::new(),
         }
     }
@@ -153,13 +153,12 @@ impl Module {
             self.revision = assigned.revision;
             self.checked = None;
             self.rendered = None;
-            // The first write for a new assignment sends every file.
-            self.writing.all = true;
-            self.engine_failed = 0;
+            self.writing.needs_full_write = true;
+            self.engine_failures = 0;
 
             tokio::select! {
                 // What was started for the previous assignment is cancelled.
-                () = node.replaced(&name, &signals, &assigned) => {}
+                () = node.wait_until_reassigned(&name, &signals, &assigned) => {}
                 () = self.follow(&assigned, &mut debounce) => {}
             }
         }
@@ -175,12 +174,11 @@ impl Module {
 
         loop {
             // A rollout holds the module back while it changes several inputs that belong together.
-            signals.released().await;
+            signals.wait_until_resumed().await;
             debounce.started(node.timers.now().mono);
             let changes = signals.changes.load(Ordering::SeqCst);
 
             // Changes that arrive meanwhile don't interrupt this run. They schedule the next one.
-            // `is_list` marks a value to which many modules contribute, whose changes are batched for longer.
             let result = {
                 let mut run = pin!(self.reconcile_or_announce(assigned));
                 loop {
@@ -191,7 +189,7 @@ impl Module {
                 }
             };
 
-            let retry = self.finish(result, debounce).or(self.notices.retry_at);
+            let retry = self.finish(result, debounce).or(self.revision_notice.retry_at);
             // Other tasks compare the two counters to tell whether the last report covers all changes.
             signals.reconciled.store(changes, Ordering::SeqCst);
             self.wait(debounce, retry).await;
@@ -200,11 +198,11 @@ impl Module {
 
     /// Reconciles the module. If that is blocked, tells the engine, which may have to roll the files back.
     async fn reconcile_or_announce(&mut self, assigned: &OwnAssignment) -> Result<Option<Applied>, Blocked> {
-        // The manifest has the digests of the values that a run has read, so that of the last run is void.
-        self.notices.manifest = None;
-        self.notices.inputs = None;
-        self.notices.is_undone = false;
-        self.notices.retry_at = None;
+        // The last run's manifest describes the values that it has read, so it doesn't apply to this run.
+        self.revision_notice.manifest = None;
+        self.revision_notice.inputs = None;
+        self.revision_notice.is_input_rollback = false;
+        self.revision_notice.retry_at = None;
 
         match self.reconcile(assigned).await {
             Err(blocked) => Err(self.announce_blocked(assigned, blocked).await),
@@ -223,11 +221,11 @@ impl Module {
                 self.render_files(assigned, changes).await?
             };
 
-        self.notices.manifest.clone_from(&rendered.manifest);
+        self.revision_notice.manifest.clone_from(&rendered.manifest);
         if let Some(inputs) = &rendered.inputs {
-            self.notices.inputs = Some(inputs.id());
-            self.notices.is_undone = self.is_undone(inputs);
-            self.note_sent(inputs);
+            self.revision_notice.inputs = Some(inputs.id());
+            self.revision_notice.is_input_rollback = self.is_input_rollback(inputs);
+            self.note_sent_inputs(inputs);
         }
 
         let files = Arc::clone(&rendered.files);
@@ -237,9 +235,11 @@ impl Module {
 
         let written = self.write(assigned, &files).await;
         // The files are in place, even if their program has failed.
-        if let Ok(_) | Err(Blocked::NotWritten { touched: Touched { is_placed: true, .. }, .. }) = &written {
-            self.notices.is_undone = false;
-            self.note_placed(inputs);
+        if let Ok(_)
+        | Err(Blocked::NotWritten { effects: WriteEffects { are_files_written: true, .. }, .. }) = &written
+        {
+            self.revision_notice.is_input_rollback = false;
+            self.note_written_inputs(inputs);
             self.publish_items(items);
         }
         self.check_items(written?)
@@ -261,7 +261,7 @@ impl Module {
 
         let templates = self.templates(assigned, &plan.templates).await;
         // A rollback may have begun while the templates were loading.
-        self.signals.released().await;
+        self.signals.wait_until_resumed().await;
         let prepared = self.check(plan, &templates)?;
 
         // Plan, values and secrets arrive separately. This waits until they match.
@@ -273,18 +273,19 @@ impl Module {
 
         let items = self.render_items(&prepared, &mut values);
         let complete = values.complete(&prepared);
-        let needs_no_files = complete.as_ref().is_err_and(|gap| Self::needs_no_files(assigned, gap));
-        // Nothing may keep the items of a change that is being rolled back.
-        if needs_no_files || self.undoes_items(&items) {
+        let may_publish_items_without_files =
+            complete.as_ref().is_err_and(|gap| Self::may_publish_items_without_files(assigned, gap));
+        // Items that were rolled back are published at once, even if the files can't be rendered or written.
+        if may_publish_items_without_files || self.is_item_rollback(&items) {
             self.publish_items(items.clone());
         }
         complete.inspect_err(|_| self.note_absent_secrets(assigned, &values.found))?;
 
         let files = self.render(&prepared, &values)?;
-        let inputs = self.inputs_of(assigned, &values.found);
+        let inputs = self.input_digests(assigned, &values.found);
         Ok(RenderedFiles {
             changes,
-            manifest: self.notices.manifest.clone(),
+            manifest: self.revision_notice.manifest.clone(),
             files: files.into(),
             items,
             inputs,
@@ -300,7 +301,7 @@ impl Module {
         Err(match fault {
             RecordFault::Refused(why) => Blocked::NotWritten {
                 reason: format!("item {collection}: {why}"),
-                touched: applied.map_or_default(|applied| applied.touched),
+                effects: applied.map_or_default(|applied| applied.effects),
             },
             RecordFault::Unavailable(_) => {
                 Blocked::Missing([("item".to_owned(), collection, MissingReason::NoAnswer)].into())
@@ -322,7 +323,7 @@ impl Module {
         self.signals.loading.store(self.revision, Ordering::SeqCst);
 
         let mut connects = self.node.connects.clone();
-        let mut failed = 0;
+        let mut failures = 0;
         loop {
             connects.mark_unchanged();
             let Unavailable { error, retry } = match self.node.templates.get(plan).await {
@@ -335,8 +336,8 @@ impl Module {
             };
 
             let now = self.node.timers.now();
-            let retry = retry.map(|backoff| now.mono + backoff.delay(failed));
-            failed = failed.saturating_add(1);
+            let retry = retry.map(|backoff| now.mono + backoff.delay(failures));
+            failures = failures.saturating_add(1);
             match error {
                 FetchError::Waiting(why) => self.report_missing(ModuleState::Fetching, missing(why)),
                 error => {
@@ -350,7 +351,7 @@ impl Module {
             // The result isn't needed: the report above stays, and the engine logs what it could not roll
             // back.
             self.announce_blocked(assigned, Blocked::Missing(missing(MissingReason::NoAnswer).into())).await;
-            let retry = retry.or(self.notices.retry_at.take());
+            let retry = retry.or(self.revision_notice.retry_at.take());
 
             tokio::select! {
                 // If there is no retry, only another plan can help.
@@ -380,7 +381,7 @@ impl Module {
         let checked = checked.map(Arc::new).map_err(|error| error.to_string());
 
         // An invalid plan changes no items, unless a rollback has brought it back.
-        if checked.is_err() && self.is_rolled_back(&self.name) {
+        if checked.is_err() && self.has_rolled_back_revision(&self.name) {
             self.publish_items(OwnItems::default());
         }
 
@@ -423,7 +424,7 @@ impl Module {
             last.revision == assigned.revision && matches!(last.outcome, Outcome::Applied { .. })
         });
         if !is_reported {
-            self.writing.all = true;
+            self.writing.needs_full_write = true;
         }
 
         let now = self.node.timers.now().mono;
@@ -432,7 +433,7 @@ impl Module {
         };
 
         self.node.statuses.set_state(&self.name, ModuleState::Writing);
-        if self.writing.is_new(assigned.revision, &sent) {
+        if self.writing.note_if_changed(assigned.revision, &sent) {
             self.node.statuses.begin_change(&self.name);
         }
 
@@ -454,24 +455,24 @@ impl Module {
     ) -> Option<Duration> {
         let now = self.node.timers.now();
         if !matches!(result, Err(Blocked::Engine(_))) {
-            self.engine_failed = 0;
+            self.engine_failures = 0;
         }
 
         // The delay of the next change depends on when a file was last written or a program last notified.
-        let mut touch = |touched: Touched| {
-            debounce.finished(touched.disk || touched.program);
-            if touched.program {
+        let mut note_effects = |effects: WriteEffects| {
+            debounce.finished(effects.has_changed_file || effects.has_notified_program);
+            if effects.has_notified_program {
                 debounce.notified(now.mono);
             }
         };
 
         match result {
             Ok(None) => {
-                touch(Touched::default());
+                note_effects(WriteEffects::default());
                 self.node.statuses.set_state(&self.name, ModuleState::Applied);
             }
-            Ok(Some(Applied { files, programs, touched })) => {
-                touch(touched);
+            Ok(Some(Applied { files, programs, effects })) => {
+                note_effects(effects);
                 self.report(ModuleState::Applied, Outcome::Applied { files, programs });
             }
             Err(Blocked::Unplanned) => {
@@ -482,18 +483,19 @@ impl Module {
             Err(Blocked::Failed { reason, retry_at }) => {
                 self.report(ModuleState::Failed, Outcome::failed(&reason, retry_at));
             }
-            Err(Blocked::NotWritten { reason, touched }) => {
-                touch(touched);
-                let retry_at = self.writing.next_round(now.mono).map(|round| now.wall_at(round));
+            Err(Blocked::NotWritten { reason, effects }) => {
+                note_effects(effects);
+                let retry_at =
+                    self.writing.next_full_write(now.mono).map(|full_write_at| now.wall_at(full_write_at));
                 self.report(ModuleState::Failed, Outcome::failed(&reason, retry_at));
-                if touched.has_failed_action {
+                if effects.has_failed_action {
                     self.node.statuses.set_failed_action(&self.name);
                 }
             }
             Err(Blocked::Engine(why)) => {
                 self.report_missing(ModuleState::Writing, [("engine".to_owned(), String::new(), why)]);
-                let delay = RetryDelays::ENGINE.delay(self.engine_failed);
-                self.engine_failed = self.engine_failed.saturating_add(1);
+                let delay = RetryDelays::ENGINE.delay(self.engine_failures);
+                self.engine_failures = self.engine_failures.saturating_add(1);
                 return Some(now.mono + delay);
             }
         }
@@ -504,18 +506,18 @@ impl Module {
     async fn wait(&mut self, debounce: &mut Debounce, retry: Option<Duration>) {
         let timers = &self.node.timers;
         // Once a minute all files are sent, so that the engine can restore those that were edited.
-        let mut round = self.writing.next_round(timers.now().mono);
+        let mut full_write_at = self.writing.next_full_write(timers.now().mono);
 
         loop {
             tokio::select! {
                 biased;
-                () = timers.sleep_until(round) => {
-                    self.writing.all = true;
+                () = timers.sleep_until(full_write_at) => {
+                    self.writing.needs_full_write = true;
                     // Pending changes are processed within a second, and the other files with them.
                     if debounce.due().is_none() {
                         return;
                     }
-                    round = None;
+                    full_write_at = None;
                 }
                 () = timers.sleep_until(debounce.due()) => return,
                 () = timers.sleep_until(retry) => return,
@@ -533,7 +535,7 @@ impl Module {
         self.last_report = None;
         self.skipped.clear();
         self.writing.start_over();
-        self.note_placed(None);
+        self.note_written_inputs(None);
         self.node.record(|records| records.remove(&self.name));
     }
 
@@ -569,7 +571,8 @@ impl Module {
             self.missing_since.clear();
         }
 
-        let is_repeated = |last: &Report| last.equals_except_time(&report) || is_quiet(last, &report);
+        let is_repeated =
+            |last: &Report| last.equals_except_time(&report) || is_unchanged_write(last, &report);
         if self.last_report.as_deref().is_some_and(is_repeated) {
             self.node.statuses.set_state(&self.name, state);
             return;
@@ -597,7 +600,7 @@ fn log_outcome(module: &str, outcome: &Outcome) {
 }
 
 /// Returns true if a successful write changed nothing and had the same contents as the one before.
-fn is_quiet(last: &Report, next: &Report) -> bool {
+fn is_unchanged_write(last: &Report, next: &Report) -> bool {
     let (Outcome::Applied { files: before, .. }, Outcome::Applied { files, programs }) =
         (&last.outcome, &next.outcome)
     else {

@@ -22,20 +22,19 @@ use crate::client::engine::EngineReply;
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
-pub(super) struct Notices {
+pub(super) struct RevisionNoticeState {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
     /// See [`RevisionNotice::inputs`]. `None` until the files are rendered, or a secret is known to be
     /// absent.
     pub inputs: Option<TextId>,
-    /// See [`Module::is_undone`].
-    pub is_undone: bool,
+    pub is_input_rollback: bool,
     /// When to repeat a notice that has failed.
     pub retry_at: Option<Duration>,
     /// The last notice that the engine has processed. It isn't sent again.
     accepted: Option<RevisionNotice>,
-    /// Number of notices that the engine couldn't take since then, for the backoff.
-    failures: u32,
+    /// For the backoff.
+    consecutive_failures: u32,
 }
 
 impl Module {
@@ -46,34 +45,36 @@ impl Module {
 
     /// Announces that the current revision can't be written. Returns what to report.
     pub(super) async fn announce_blocked(&mut self, assigned: &OwnAssignment, blocked: Blocked) -> Blocked {
-        // A value that is only being loaded is no reason for a notice. Nor is a missing plan, or an engine
-        // that is away or has another version of the plan (`Engine`).
-        let may_last = match &blocked {
+        // A value that is only being loaded is no reason for a notice. Nor is a missing plan, or an engine that
+        // is unavailable or has another version of the plan.
+        let is_lasting = match &blocked {
             Blocked::Unplanned | Blocked::Engine(_) => false,
             Blocked::Missing(missing) => missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded),
             // Only the program has failed. The files can be rendered again, so they need no checkpoint.
-            Blocked::NotWritten { touched, .. } if touched.is_placed => false,
+            Blocked::NotWritten { effects, .. } if effects.are_files_written => false,
             Blocked::Failed { .. } | Blocked::NotWritten { .. } => assigned.plan().is_some(),
         };
-        if !may_last {
+        if !is_lasting {
             return blocked;
         }
 
         let Err(failure) = self.announce(assigned, true).await else { return blocked };
         let now = self.node.timers.now().mono;
         if matches!(failure, Blocked::Engine(_)) {
-            self.notices.retry_at = Some(now + RetryDelays::ENGINE.delay(self.notices.failures));
-            self.notices.failures = self.notices.failures.saturating_add(1);
+            self.revision_notice.retry_at =
+                Some(now + RetryDelays::ENGINE.delay(self.revision_notice.consecutive_failures));
+            self.revision_notice.consecutive_failures =
+                self.revision_notice.consecutive_failures.saturating_add(1);
             return blocked;
         }
 
         // The engine's failure is reported instead of the cause of the block, unless that is a failed write.
-        self.notices.retry_at = Some(now + RETRY_INTERVAL);
+        self.revision_notice.retry_at = Some(now + RETRY_INTERVAL);
         if matches!(blocked, Blocked::NotWritten { .. }) { blocked } else { failure }
     }
 
     async fn announce(&mut self, assigned: &OwnAssignment, is_blocked: bool) -> Result<(), Blocked> {
-        let manifest = self.notices.manifest.as_ref();
+        let manifest = self.revision_notice.manifest.as_ref();
         // An assignment with a `scope` has a manifest, even if that wasn't read. With neither, revisions
         // can't be told apart, so no notice is sent.
         let has_revisions = manifest.is_some() || assigned.scope.is_some();
@@ -84,18 +85,19 @@ impl Module {
             values: manifest.map(Manifest::values_id),
             is_rollback: manifest.is_some_and(|manifest| manifest.is_rollback),
             is_blocked,
-            inputs: self.notices.inputs,
-            undone_files: self.notices.inputs.filter(|_| self.notices.is_undone),
+            inputs: self.revision_notice.inputs,
+            undone_files: self.revision_notice.inputs.filter(|_| self.revision_notice.is_input_rollback),
         };
-        if !has_revisions || self.notices.accepted.as_ref() == Some(&notice) {
+        if !has_revisions || self.revision_notice.accepted.as_ref() == Some(&notice) {
             return Ok(());
         }
 
-        self.notices.accepted = None;
+        self.revision_notice.accepted = None;
         // For a blocked module, the engine may restore files now, so the client no longer knows their contents.
-        // A rollback needs a write even if it changes nothing, or the engine would take the next change for it.
-        if is_blocked || notice.is_rollback || self.notices.is_undone {
-            self.writing.all = true;
+        // A rollback needs a write even if it changes nothing, or the engine would mistake the next change for
+        // the rollback.
+        if is_blocked || notice.is_rollback || self.revision_notice.is_input_rollback {
+            self.writing.needs_full_write = true;
         }
 
         match self.node.engine.announce(&self.node.name, notice.clone()).await {
@@ -111,8 +113,8 @@ impl Module {
             EngineReply::Unavailable => return Err(Blocked::Engine(MissingReason::NoAnswer)),
         }
 
-        self.notices.accepted = Some(notice);
-        self.notices.failures = 0;
+        self.revision_notice.accepted = Some(notice);
+        self.revision_notice.consecutive_failures = 0;
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! Selects the files of a module to send to the engine, and interprets its reply.
 //!
-//! After a change, only files whose content the engine hasn't accepted yet are sent. Once a minute, in a
-//! *round*, all files are sent, so that the engine can restore those that somebody has edited. Until the
-//! engine has answered, it isn't known what was written, so a lost answer also causes all files to be sent.
+//! After a change, only files whose content the engine hasn't accepted yet are sent. Once a minute, all files
+//! are sent, so that the engine can restore those that somebody has edited. Until the engine has answered, it
+//! isn't known what was written, so a lost answer also causes all files to be sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,8 +19,7 @@ use super::Blocked;
 use crate::client::engine::EngineReply;
 use crate::client::service::DigestKey;
 
-/// How often every file is written again.
-const ROUND: Duration = Duration::from_mins(1);
+const FULL_WRITE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Longest text of the engine in a report, in characters. It may include the output of a command.
 const MAX_SHOWN: usize = 700;
@@ -53,17 +52,16 @@ impl RenderedContent {
 
 /// What the engine knows of a module's files.
 #[derive(Debug, Default)]
-pub(super) struct Writing {
+pub(super) struct WriteState {
     /// SHA-256 of each content that the engine has accepted, by path.
     accepted: BTreeMap<String, String>,
     /// What the engine last said about each file, by path.
     notes: BTreeMap<String, String>,
     /// The revision of the assignment and the digests of all files in the last request.
     last_sent: Option<(u64, Vec<(String, String)>)>,
-    /// The next request must contain every file.
-    pub all: bool,
-    /// Time of the first request, from which the periodic writes are calculated.
-    first: Option<Duration>,
+    pub needs_full_write: bool,
+    /// The periodic writes are calculated from this.
+    first_request_at: Option<Duration>,
     /// Offset of the periodic writes, less than a minute. It spreads the writes of modules that start at the
     /// same time.
     phase: Duration,
@@ -81,23 +79,20 @@ pub(super) struct SentFiles {
 pub(super) struct Applied {
     pub files: Vec<FileReport>,
     pub programs: Vec<ProgramReport>,
-    pub touched: Touched,
+    pub effects: WriteEffects,
 }
 
-/// What a request changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Touched {
-    /// At least one file was changed.
-    pub disk: bool,
-    /// At least one program was notified, successfully or not.
-    pub program: bool,
-    /// All files are as the request has them.
-    pub is_placed: bool,
-    /// They are, but an action has failed.
+pub(super) struct WriteEffects {
+    pub has_changed_file: bool,
+    /// A failed notification counts too.
+    pub has_notified_program: bool,
+    pub are_files_written: bool,
+    /// The files are written, but an `on-change` action has failed.
     pub has_failed_action: bool,
 }
 
-impl Writing {
+impl WriteState {
     pub(crate) fn with_phase(phase: Duration) -> Self {
         Self { phase, ..Self::default() }
     }
@@ -107,8 +102,8 @@ impl Writing {
         *self = Self::with_phase(self.phase);
     }
 
-    /// Selects the files that the engine doesn't have yet, or all files if `all` is set. Returns `None` if
-    /// there is nothing to send.
+    /// Selects the files that the engine doesn't have yet, or all files if `needs_full_write` is set. Returns
+    /// `None` if there is nothing to send.
     ///
     /// Until the engine has answered, it isn't known what was written. If the answer never arrives, all files
     /// are therefore sent again.
@@ -127,7 +122,7 @@ impl Writing {
             sent.digests.push((path.clone(), digest));
 
             let sha256 = hash.hex();
-            if self.all || self.accepted.get(path) != Some(&sha256) {
+            if self.needs_full_write || self.accepted.get(path) != Some(&sha256) {
                 sent.hashes.insert(path.clone(), sha256.clone());
                 selected.push(RenderedFile {
                     path: path.clone(),
@@ -140,25 +135,25 @@ impl Writing {
         }
 
         self.accepted.retain(|path, _| sent.digests.iter().any(|(planned, _)| planned == path));
-        if selected.is_empty() && !self.all {
+        if selected.is_empty() && !self.needs_full_write {
             return None;
         }
 
-        self.all = true;
-        self.first.get_or_insert(now);
+        self.needs_full_write = true;
+        self.first_request_at.get_or_insert(now);
         Some((sent, selected))
     }
 
-    /// Whether a request brings another plan or other contents than the one before it.
-    pub(super) fn is_new(&mut self, revision: u64, sent: &SentFiles) -> bool {
-        let is_new = self
+    /// Remembers the request. Returns true if its plan or contents differ from those of the previous one.
+    pub(super) fn note_if_changed(&mut self, revision: u64, sent: &SentFiles) -> bool {
+        let has_changed = self
             .last_sent
             .as_ref()
             .is_none_or(|(last, digests)| *last != revision || *digests != sent.digests);
-        if is_new {
+        if has_changed {
             self.last_sent = Some((revision, sent.digests.clone()));
         }
-        is_new
+        has_changed
     }
 
     /// Processes the reply to the request that [`Self::begin`] has prepared.
@@ -175,7 +170,7 @@ impl Writing {
         for file in &written.files {
             self.notes.remove(&file.path);
             if let Some(note) = &file.note {
-                self.notes.insert(file.path.clone(), shown(note));
+                self.notes.insert(file.path.clone(), escaped_for_report(note));
             }
             if file.err.is_none()
                 && let Some(action) = file.action
@@ -195,21 +190,26 @@ impl Writing {
                     format!(
                         "{}: the file is missing from the engine's \
                     response",
-                        shown(&path)
+                        escaped_for_report(&path)
                     )
                 });
             }
         }
 
-        let disk = written.files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let is_placed = failure.is_none();
+        let has_changed_file = written.files.iter().any(|file| file.action.is_some_and(Action::is_change));
+        let are_files_written = failure.is_none();
         let failure = failure.or_else(|| program_failure(written));
-        let has_failed_action = is_placed && failure.is_some();
-        let touched = Touched { disk, program: !written.programs.is_empty(), is_placed, has_failed_action };
+        let has_failed_action = are_files_written && failure.is_some();
+        let effects = WriteEffects {
+            has_changed_file,
+            has_notified_program: !written.programs.is_empty(),
+            are_files_written,
+            has_failed_action,
+        };
         if let Some(reason) = failure {
-            return Err(Blocked::NotWritten { reason, touched });
+            return Err(Blocked::NotWritten { reason, effects });
         }
-        self.all = false;
+        self.needs_full_write = false;
 
         // The engine adds the paths that have no content, and files that have left the plan with a note.
         let mut reported = sent.digests;
@@ -227,18 +227,19 @@ impl Writing {
             path,
             digest,
         });
-        Ok(Applied { files: files.collect(), programs: written.programs.clone(), touched })
+        Ok(Applied { files: files.collect(), programs: written.programs.clone(), effects })
     }
 
     /// Returns the time of the next periodic write after `now`, once something was written. It is a whole
     /// second, so that modules with different offsets share some wake-ups of the machine.
-    pub(super) fn next_round(&self, now: Duration) -> Option<Duration> {
-        let exact = (self.first? + ROUND).saturating_sub(self.phase);
-        let first_round = Duration::from_secs(exact.as_secs());
-        let Some(elapsed) = now.checked_sub(first_round) else { return Some(first_round) };
+    pub(super) fn next_full_write(&self, now: Duration) -> Option<Duration> {
+        let exact = (self.first_request_at? + FULL_WRITE_INTERVAL).saturating_sub(self.phase);
+        let first_full_write = Duration::from_secs(exact.as_secs());
+        let Some(elapsed) = now.checked_sub(first_full_write) else { return Some(first_full_write) };
 
-        let rounds_passed = u32::try_from(elapsed.as_secs() / ROUND.as_secs()).unwrap_or(u32::MAX - 1);
-        Some(first_round + ROUND.saturating_mul(rounds_passed + 1))
+        let intervals_passed =
+            u32::try_from(elapsed.as_secs() / FULL_WRITE_INTERVAL.as_secs()).unwrap_or(u32::MAX - 1);
+        Some(first_full_write + FULL_WRITE_INTERVAL.saturating_mul(intervals_passed + 1))
     }
 }
 
@@ -246,60 +247,62 @@ impl Writing {
 fn validation_failure(written: &Written) -> Option<String> {
     written.files.iter().find_map(|file| {
         let err = file.err.as_ref().filter(|err| err.code == FileCode::Other)?;
-        Some(format!("{}: {}", shown(&file.path), shown(&err.reason)))
+        Some(format!("{}: {}", escaped_for_report(&file.path), escaped_for_report(&err.reason)))
     })
 }
 
 fn file_failure(written: &Written) -> Option<String> {
     let file = written.files.iter().find(|file| file.err.is_some() || file.action.is_none())?;
-    let path = shown(&file.path);
+    let path = escaped_for_report(&file.path);
 
     Some(match &file.err {
-        Some(err) => format!("{path}: {}: {}", err.code.name(), shown(&err.reason)),
+        Some(err) => format!("{path}: {}: {}", err.code.name(), escaped_for_report(&err.reason)),
         None => format!("{path}: the engine reported no result"),
     })
 }
 
 fn program_failure(written: &Written) -> Option<String> {
     let failed = written.programs.iter().find(|program| program.result == ProgramResult::Failed)?;
-    let reason = shown(failed.reason.as_deref().unwrap_or_default());
+    let reason = escaped_for_report(failed.reason.as_deref().unwrap_or_default());
     Some(format!("{}: {reason}", action_of(&failed.program)))
 }
 
 /// What it means that the engine has rejected a whole request.
 pub(super) fn rejection(failure: &Failure<RequestCode>) -> Blocked {
     match failure.code {
-        // The engine reads the module's plan itself, and has another version or none. That passes, so the
+        // The engine reads the module's plan itself, and has another version or none. That is temporary, so the
         // module waits and doesn't fail.
         RequestCode::Behind | RequestCode::Stale | RequestCode::UnknownModule => {
             Blocked::Engine(MissingReason::NotLoaded)
         }
         code => Blocked::NotWritten {
-            reason: format!("the engine: {}: {}", code.name(), shown(&failure.reason)),
-            touched: Touched::default(),
+            reason: format!("the engine: {}: {}", code.name(), escaped_for_report(&failure.reason)),
+            effects: WriteEffects::default(),
         },
     }
 }
 
 /// The first file or program that has failed, with the reason.
 pub(super) fn first_failure(written: &Written) -> Option<String> {
-    let files = written.files.iter().filter_map(|file| Some((shown(&file.path), &file.err.as_ref()?.reason)));
+    let files = written
+        .files
+        .iter()
+        .filter_map(|file| Some((escaped_for_report(&file.path), &file.err.as_ref()?.reason)));
     let failed = written.programs.iter().filter(|report| report.result == ProgramResult::Failed);
     let programs = failed.filter_map(|report| Some((action_of(&report.program), report.reason.as_ref()?)));
 
-    files.chain(programs).next().map(|(what, reason)| format!("{what}: {}", shown(reason)))
+    files.chain(programs).next().map(|(what, reason)| format!("{what}: {}", escaped_for_report(reason)))
 }
 
-/// Escapes and shortens a text of the engine for a report.
-fn shown(text: &str) -> String {
+fn escaped_for_report(text: &str) -> String {
     escape_bounded(text, MAX_SHOWN)
 }
 
 fn action_of(program: &Program) -> String {
     match program {
-        Program::Restart(unit) => format!("restart of {}", shown(unit)),
-        Program::Reload(unit) => format!("reload of {}", shown(unit)),
-        Program::Command(command) => shown(command.first().map_or("", String::as_str)),
+        Program::Restart(unit) => format!("restart of {}", escaped_for_report(unit)),
+        Program::Reload(unit) => format!("reload of {}", escaped_for_report(unit)),
+        Program::Command(command) => escaped_for_report(command.first().map_or("", String::as_str)),
     }
 }
 
@@ -314,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_minute_ends_on_whole_seconds_that_modules_share_and_late_ends_are_skipped() {
-        // Time of the first request, offset, current time and expected next write, in milliseconds.
+        // The periodic writes are calculated from this.
         let cases = [
             (5_400, 0, 5_400, 65_000),
             (5_400, 300, 5_400, 65_000),
@@ -325,9 +328,9 @@ mod tests {
             (5_400, 45_000, 500_000, 560_000),
         ];
         for (first, phase, now, end) in cases {
-            let mut writing = Writing::with_phase(ms(phase));
-            writing.first = Some(ms(first));
-            assert_eq!(writing.next_round(ms(now)), Some(ms(end)), "{first} {phase} {now}");
+            let mut writing = WriteState::with_phase(ms(phase));
+            writing.first_request_at = Some(ms(first));
+            assert_eq!(writing.next_full_write(ms(now)), Some(ms(end)), "{first} {phase} {now}");
         }
     }
 }

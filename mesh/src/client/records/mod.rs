@@ -22,7 +22,7 @@ use quartermaster_mesh_proto::version::ProgramVersion;
 pub(super) use task::write_records;
 
 /// Maximum number of operations that are started at once for a module. The others follow when these are done.
-const AT_ONCE: usize = 64;
+const MAX_TASKS_PER_MODULE: usize = 64;
 
 /// A bucket for records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,13 +90,13 @@ pub(super) struct ModuleRecords {
     pub items: Option<ItemRecords>,
     pub report: Option<Arc<Report>>,
     /// The module is no longer assigned, and all its records must be deleted.
-    pub is_gone: bool,
+    pub is_unassigned: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ItemRecords {
     /// Collections in which the module has an item.
-    keep: BTreeSet<String>,
+    collections: BTreeSet<String>,
     /// The items that were rendered in this run, by collection.
     pub rendered: BTreeMap<String, CollectionItem>,
     /// The last writes that have failed, by key, with the digest of what was written.
@@ -107,13 +107,14 @@ pub(super) struct ItemRecords {
 
 impl ItemRecords {
     /// Whether setting these collections and items would change nothing.
-    fn already_has(&self, keep: &BTreeSet<String>, rendered: &[CollectionItem]) -> bool {
-        self.keep == *keep && rendered.iter().all(|item| self.rendered.get(&item.collection) == Some(item))
+    fn already_has(&self, collections: &BTreeSet<String>, rendered: &[CollectionItem]) -> bool {
+        self.collections == *collections
+            && rendered.iter().all(|item| self.rendered.get(&item.collection) == Some(item))
     }
 
     /// Whether this key of the bucket belongs to a collection in which the module has an item.
     fn keeps(&self, key: &str) -> bool {
-        key::parts::<3>(key).is_some_and(|[_, collection, _]| self.keep.contains(&collection))
+        key::parts::<3>(key).is_some_and(|[_, collection, _]| self.collections.contains(&collection))
     }
 
     fn digest(&self, item: &CollectionItem) -> Digest {
@@ -128,13 +129,13 @@ pub(super) struct Records {
     run: String,
     pub wanted: BTreeMap<String, ModuleRecords>,
     /// Digests of the entries in each bucket, by module and key. A bucket that has not been read is missing.
-    held: BTreeMap<RecordBucket, BTreeMap<String, BTreeMap<String, Digest>>>,
+    stored: BTreeMap<RecordBucket, BTreeMap<String, BTreeMap<String, Digest>>>,
     /// The keys with a running task. Each key has at most one at a time.
     open: BTreeSet<(RecordBucket, String)>,
     /// Modules whose records must be compared.
     dirty: BTreeSet<String>,
-    /// The module that was compared last. The next one in order follows, so that each gets its turn.
-    last: String,
+    /// The next module in order follows, so that each gets its turn.
+    last_compared: String,
     /// Modules with a failed task, which wait for [`Self::retry`].
     failed: BTreeSet<String>,
     /// The modules whose files are not removed yet, with what is reported instead of their removal.
@@ -149,7 +150,7 @@ impl Records {
     /// Changes the records that a module should have. If it was removed, it counts as assigned again.
     fn change(&mut self, module: &str, change: impl FnOnce(&mut ModuleRecords)) {
         let records = self.wanted.entry(module.to_owned()).or_default();
-        records.is_gone = false;
+        records.is_unassigned = false;
         change(records);
         self.dirty.insert(module.to_owned());
     }
@@ -160,22 +161,27 @@ impl Records {
 
     /// Sets the collections in which the module has items, and the items that are rendered. An item that
     /// isn't rendered at the moment stays as it is.
-    pub(crate) fn set_items(&mut self, module: &str, keep: BTreeSet<String>, rendered: Vec<CollectionItem>) {
+    pub(crate) fn set_items(
+        &mut self,
+        module: &str,
+        collections: BTreeSet<String>,
+        rendered: Vec<CollectionItem>,
+    ) {
         if let Some(records) = self.wanted.get(module)
-            && !records.is_gone
-            && records.items.as_ref().is_some_and(|items| items.already_has(&keep, &rendered))
+            && !records.is_unassigned
+            && records.items.as_ref().is_some_and(|items| items.already_has(&collections, &rendered))
         {
             return;
         }
 
         self.change(module, |records| {
             let items = records.items.get_or_insert_default();
-            items.rendered.retain(|collection, _| keep.contains(collection));
+            items.rendered.retain(|collection, _| collections.contains(collection));
             for item in rendered {
                 items.digests.insert(item.collection.clone(), Digest::of(&item.encode()));
                 items.rendered.insert(item.collection.clone(), item);
             }
-            items.keep = keep;
+            items.collections = collections;
         });
     }
 
@@ -188,7 +194,7 @@ impl Records {
         self.change(module, |records| {
             records.needs = None;
             records.items = None;
-            records.is_gone = true;
+            records.is_unassigned = true;
         });
     }
 
@@ -213,50 +219,52 @@ impl Records {
 
     /// Sets the entries that were read from a bucket.
     fn read(&mut self, bucket: RecordBucket, entries: impl IntoIterator<Item = (String, Digest)>) {
-        let mut held: BTreeMap<String, BTreeMap<String, Digest>> = BTreeMap::new();
+        let mut stored: BTreeMap<String, BTreeMap<String, Digest>> = BTreeMap::new();
         for (key, digest) in entries {
             if let Some(module) = bucket.module(&key) {
-                held.entry(module).or_default().insert(key, digest);
+                stored.entry(module).or_default().insert(key, digest);
             }
         }
 
-        self.held.insert(bucket, held);
+        self.stored.insert(bucket, stored);
         self.dirty.extend(self.wanted.keys().cloned());
     }
 
     /// Forgets the entries that were read, because the buckets may have changed.
     fn forget_buckets(&mut self) {
-        self.held.clear();
+        self.stored.clear();
     }
 
     /// Returns the modules that have entries in a bucket but no records in this run, so that the caller can
-    /// remove those that are no longer assigned. This is unrelated to `leftovers`, which is about files.
-    fn leftover_modules(&self) -> BTreeSet<String> {
-        let held = self.held.values().flat_map(BTreeMap::keys);
-        held.filter(|module| !self.wanted.contains_key(*module)).cloned().collect()
+    /// remove those that are no longer assigned.
+    fn modules_only_in_buckets(&self) -> BTreeSet<String> {
+        let stored = self.stored.values().flat_map(BTreeMap::keys);
+        stored.filter(|module| !self.wanted.contains_key(*module)).cloned().collect()
     }
 
     /// Whether the broker has all items that the module contributes.
     pub(crate) fn has_stored_items(&self, module: &str) -> bool {
-        let held = self.held.get(&RecordBucket::Items).and_then(|modules| modules.get(module));
+        let stored = self.stored.get(&RecordBucket::Items).and_then(|modules| modules.get(module));
         let items = self.wanted.get(module).and_then(|records| records.items.as_ref());
         let Some(items) = items else { return true };
 
         items.rendered.values().all(|item| {
             let Ok(key) = item.key() else { return false };
-            held.and_then(|held| held.get(&key)) == Some(&items.digest(item))
+            stored.and_then(|stored| stored.get(&key)) == Some(&items.digest(item))
         })
     }
 
-    /// Whether these texts of a collection, by contributor, have all that the broker has taken of this run's
-    /// items, and none that was dropped.
+    /// Whether these texts of a collection, by contributor, include every item that this run has stored on the
+    /// broker, and none that it has dropped.
     pub(super) fn is_current(&self, collection: &str, texts: &BTreeMap<String, String>) -> bool {
         self.wanted.iter().all(|(module, records)| {
-            let Some(items) = &records.items else { return !records.is_gone || !texts.contains_key(module) };
+            let Some(items) = &records.items else {
+                return !records.is_unassigned || !texts.contains_key(module);
+            };
 
             match items.rendered.get(collection) {
                 Some(item) => texts.get(module) == Some(&item.text) || !self.has_stored_items(module),
-                None => items.keep.contains(collection) || !texts.contains_key(module),
+                None => items.collections.contains(collection) || !texts.contains_key(module),
             }
         })
     }
@@ -303,7 +311,7 @@ impl Records {
     }
 
     /// The modules for which a write of an item has failed.
-    fn with_faults(&self) -> Vec<String> {
+    fn modules_with_faults(&self) -> Vec<String> {
         let has_fault = |records: &ModuleRecords| records.items.iter().any(|items| !items.faults.is_empty());
         self.wanted
             .iter()
@@ -320,12 +328,13 @@ impl Records {
     /// Returns the next tasks, all for the same module. Returns none if there is nothing to do at the moment.
     fn next(&mut self, now: WallClock) -> Vec<RecordTask> {
         loop {
-            let mut after = self.dirty.range::<String, _>((Bound::Excluded(&self.last), Bound::Unbounded));
+            let mut after =
+                self.dirty.range::<String, _>((Bound::Excluded(&self.last_compared), Bound::Unbounded));
             let Some(module) = after.next().or_else(|| self.dirty.first()).cloned() else {
                 return Vec::new();
             };
             self.dirty.remove(&module);
-            self.last.clone_from(&module);
+            self.last_compared.clone_from(&module);
 
             let tasks = self.tasks(&module, now);
             if !tasks.is_empty() {
@@ -343,43 +352,43 @@ impl Records {
             return;
         }
 
-        self.update_held(task);
+        self.update_stored(task);
         if matches!(task.action, RecordAction::ReportRemoval(_))
             && let Some(records) = self.wanted.get_mut(&task.module)
-            && records.is_gone
+            && records.is_unassigned
         {
             records.report = None;
         }
 
         if self.is_fully_removed(&task.module) {
             self.wanted.remove(&task.module);
-        } else if task.bucket != RecordBucket::Needs || !self.has_open_needs(&task.module) {
+        } else if task.bucket != RecordBucket::Needs || !self.has_running_need_task(&task.module) {
             // A comparison encodes all needs of the module, so only the last acknowledgement causes one.
             self.dirty.insert(task.module.clone());
         }
     }
 
     /// Applies an acknowledged task to what is known of its bucket.
-    fn update_held(&mut self, task: &RecordTask) {
-        let Some(modules) = self.held.get_mut(&task.bucket) else { return };
+    fn update_stored(&mut self, task: &RecordTask) {
+        let Some(modules) = self.stored.get_mut(&task.bucket) else { return };
 
-        let held = modules.entry(task.module.clone()).or_default();
+        let stored = modules.entry(task.module.clone()).or_default();
         match &task.action {
             RecordAction::Put(value) | RecordAction::Report(value) => {
-                held.insert(task.key.clone(), Digest::of(value));
+                stored.insert(task.key.clone(), Digest::of(value));
             }
             RecordAction::Delete | RecordAction::ReportRemoval(_) => {
-                held.remove(&task.key);
+                stored.remove(&task.key);
             }
         }
 
-        // Drop the empty map, so that `leftover_modules` doesn't return the module after it is forgotten.
-        if held.is_empty() {
+        // Drop the empty map, so that `modules_only_in_buckets` doesn't return the module after it is forgotten.
+        if stored.is_empty() {
             modules.remove(&task.module);
         }
     }
 
-    fn has_open_needs(&self, module: &str) -> bool {
+    fn has_running_need_task(&self, module: &str) -> bool {
         let prefix = format!("{}.{}.", key::esc(&self.node), key::esc(module));
         let next = self.open.range((RecordBucket::Needs, prefix.clone())..).next();
         next.is_some_and(|(bucket, key)| *bucket == RecordBucket::Needs && key.starts_with(&prefix))
@@ -387,14 +396,14 @@ impl Records {
 
     /// Returns true if the module was removed and has nothing left, neither here nor in the buckets.
     fn is_fully_removed(&self, module: &str) -> bool {
-        let is_gone =
-            self.wanted.get(module).is_some_and(|records| records.is_gone && records.report.is_none());
-        let has_read_all_buckets = self.held.len() == RecordBucket::ALL.len();
+        let is_unassigned =
+            self.wanted.get(module).is_some_and(|records| records.is_unassigned && records.report.is_none());
+        let has_read_all_buckets = self.stored.len() == RecordBucket::ALL.len();
 
-        is_gone
+        is_unassigned
             && !self.leftovers.contains_key(module)
             && has_read_all_buckets
-            && self.held.values().all(|held| held.get(module).is_none_or(BTreeMap::is_empty))
+            && self.stored.values().all(|stored| stored.get(module).is_none_or(BTreeMap::is_empty))
     }
 
     fn retry(&mut self) {
@@ -406,14 +415,14 @@ impl Records {
         let Some(records) = self.wanted.get(module) else { return Vec::new() };
         let mut out = Vec::new();
 
-        if records.needs.is_some() || records.is_gone {
+        if records.needs.is_some() || records.is_unassigned {
             // A need whose name can't be part of a key is skipped.
             let needs = records.needs.iter().flatten();
             let values = needs.filter_map(|need| Some((need.key().ok()?, need.encode())));
             self.compare(module, RecordBucket::Needs, values, |_| false, &mut out);
         }
 
-        if records.items.is_some() || records.is_gone {
+        if records.items.is_some() || records.is_unassigned {
             let items = records.items.iter().flat_map(|items| items.rendered.values());
             let values = items.filter_map(|item| Some((item.key().ok()?, item.encode())));
             let keeps = |key: &str| records.items.as_ref().is_some_and(|items| items.keeps(key));
@@ -422,7 +431,7 @@ impl Records {
 
         out.extend(self.report(module, records, now));
         out.retain(|task| !self.open.contains(&(task.bucket, task.key.clone())));
-        out.truncate(AT_ONCE);
+        out.truncate(MAX_TASKS_PER_MODULE);
         out
     }
 
@@ -436,43 +445,43 @@ impl Records {
         keeps: impl Fn(&str) -> bool,
         out: &mut Vec<RecordTask>,
     ) {
-        let Some(modules) = self.held.get(&bucket) else { return };
-        let mut held = modules.get(module).cloned().unwrap_or_default();
+        let Some(modules) = self.stored.get(&bucket) else { return };
+        let mut stored = modules.get(module).cloned().unwrap_or_default();
         let task = |key, action| RecordTask { module: module.to_owned(), bucket, key, action };
 
         for (key, value) in values {
-            let stored = held.remove(&key);
-            if stored != Some(Digest::of(&value)) {
+            let stored_digest = stored.remove(&key);
+            if stored_digest != Some(Digest::of(&value)) {
                 out.push(task(key, RecordAction::Put(value)));
             }
         }
 
-        out.extend(held.into_keys().filter(|key| !keeps(key)).map(|key| task(key, RecordAction::Delete)));
+        out.extend(stored.into_keys().filter(|key| !keeps(key)).map(|key| task(key, RecordAction::Delete)));
     }
 
     /// Returns the task for the module's report, unless the bucket is up to date.
     fn report(&self, module: &str, records: &ModuleRecords, now: WallClock) -> Option<RecordTask> {
         let bucket = RecordBucket::Reports;
         let key = key::module_key(&self.node, module).ok()?;
-        let held = self.held.get(&bucket)?.get(module).and_then(|held| held.get(&key));
+        let stored = self.stored.get(&bucket)?.get(module).and_then(|stored| stored.get(&key));
 
-        let action = self.report_action(module, records, held, now)?;
+        let action = self.report_action(module, records, stored, now)?;
         Some(RecordTask { module: module.to_owned(), bucket, key, action })
     }
 
-    /// Decides what to do with a module's report. `held` is the digest of the report in the bucket.
+    /// Decides what to do with a module's report.
     fn report_action(
         &self,
         module: &str,
         records: &ModuleRecords,
-        held: Option<&Digest>,
+        stored_digest: Option<&Digest>,
         now: WallClock,
     ) -> Option<RecordAction> {
         let put_if_changed = |report: &Report| {
             let value = report.encode();
-            (held != Some(&Digest::of(&value))).then_some(RecordAction::Report(value))
+            (stored_digest != Some(&Digest::of(&value))).then_some(RecordAction::Report(value))
         };
-        let lacks_items = || self.held.contains_key(&RecordBucket::Items) && !self.has_stored_items(module);
+        let lacks_items = || self.stored.contains_key(&RecordBucket::Items) && !self.has_stored_items(module);
 
         // While files remain, the removal isn't reported. The old report stays until there is one about a
         // delay or a failure.
@@ -483,14 +492,14 @@ impl Records {
         match records.report.as_deref() {
             // A module must not look applied before the broker has its items.
             Some(Report { outcome: Outcome::Applied { .. }, .. }) if lacks_items() => None,
-            // The removal is reported once, together with the deletion of the other records: `is_gone` is set
+            // The removal is reported once, together with the deletion of the other records: `is_unassigned` is set
             // immediately afterwards.
             Some(report) if report.outcome == Outcome::Removed => {
-                records.is_gone.then(|| RecordAction::ReportRemoval(report.encode()))
+                records.is_unassigned.then(|| RecordAction::ReportRemoval(report.encode()))
             }
-            Some(report) if !records.is_gone => put_if_changed(report),
+            Some(report) if !records.is_unassigned => put_if_changed(report),
             // The module hasn't reported its removal, for example because only an earlier run had it.
-            latest if records.is_gone && held.is_some() => {
+            latest if records.is_unassigned && stored_digest.is_some() => {
                 let removal = Report {
                     node: self.node.clone(),
                     module: module.to_owned(),

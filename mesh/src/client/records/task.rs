@@ -38,7 +38,7 @@ pub(in crate::client) async fn write_records(
 ) -> Result<(), String> {
     let mut writes = FuturesUnordered::new();
     let mut reads = FuturesUnordered::new();
-    let mut failed = 0;
+    let mut failures = 0;
     let mut retry = None;
 
     // The first connection counts as a change, so that the buckets are read at the start.
@@ -57,7 +57,7 @@ pub(in crate::client) async fn write_records(
         }
 
         // `select!` needs a time even if there is no retry and its branch is disabled.
-        let wake_at = retry.unwrap_or_else(|| Instant::now() + Duration::from_hours(24));
+        let retry_at = retry.unwrap_or_else(|| Instant::now() + Duration::from_hours(24));
         tokio::select! {
             () = node.wake.recorder.notified() => {}
             Some((task, result)) = writes.next() => {
@@ -72,22 +72,22 @@ pub(in crate::client) async fn write_records(
                     tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "could not write a key \
                         to a KV bucket on the broker; will retry");
                     if retry.is_none() {
-                        retry = Some(Instant::now() + RetryDelays::NO_ANSWER.delay(failed));
-                        failed = failed.saturating_add(1);
+                        retry = Some(Instant::now() + RetryDelays::NO_ANSWER.delay(failures));
+                        failures = failures.saturating_add(1);
                     }
                 } else {
-                    failed = 0;
+                    failures = 0;
                 }
             }
-            () = tokio::time::sleep_until(wake_at), if retry.is_some() => {
+            () = tokio::time::sleep_until(retry_at), if retry.is_some() => {
                 retry = None;
                 node.records().retry();
             }
             Some((bucket, entries)) = reads.next() => {
                 node.records().read(bucket, entries);
                 // An item may be there although its acknowledgement was lost.
-                let doubtful = node.records().with_faults();
-                for module in doubtful {
+                let modules = node.records().modules_with_faults();
+                for module in modules {
                     wake(&node, &module);
                 }
                 remove_unassigned(&node);
@@ -139,7 +139,7 @@ async fn read(
     let target = StreamFilter::bucket(bucket.name(), &format!("{}.>", esc(node)));
     let prefix = key::kv_subject(bucket.name(), "");
 
-    let mut failed = 0;
+    let mut failures = 0;
     loop {
         match read_all(connection, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_BYTES).await {
             Ok(entries) => {
@@ -151,8 +151,8 @@ async fn read(
             }
             Err(error) => {
                 tracing::debug!(bucket = bucket.name(), %error, "could not read a bucket, will retry");
-                tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failed)).await;
-                failed = failed.saturating_add(1);
+                tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failures)).await;
+                failures = failures.saturating_add(1);
             }
         }
     }
@@ -166,7 +166,7 @@ fn remove_unassigned(node: &Node) {
     }
 
     let state = node.state();
-    let modules = node.records().leftover_modules();
+    let modules = node.records().modules_only_in_buckets();
     for module in modules {
         if !state.is_assigned(&module) {
             node.begin_removal(&module);

@@ -100,12 +100,12 @@ fn waiting() -> ModuleRecords {
     ModuleRecords {
         needs: Some(vec![need("a"), need("b")]),
         items: Some(ItemRecords {
-            keep: BTreeSet::from(["kept".to_owned(), "filled".to_owned()]),
+            collections: BTreeSet::from(["kept".to_owned(), "filled".to_owned()]),
             rendered: BTreeMap::from([item("filled")]),
             ..ItemRecords::default()
         }),
         report: Some(report(Outcome::Waiting { waiting: Vec::new() })),
-        is_gone: false,
+        is_unassigned: false,
     }
 }
 
@@ -162,7 +162,7 @@ fn a_module_that_is_gone_leaves_nothing_and_says_so() {
     assert!(world.records.wanted.is_empty());
     assert!(world.buckets.is_empty());
     assert_eq!(world.said, ["waiting", "removed"]);
-    assert!(world.records.is_idle() && world.records.leftover_modules().is_empty());
+    assert!(world.records.is_idle() && world.records.modules_only_in_buckets().is_empty());
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_module_that_an_earlier_run_left_is_a_stranger_until_it_is_parted_with() {
         .holds(RecordBucket::Reports, "web1.forge")
         .holds(RecordBucket::Needs, "web1.forge.config.a");
     world.read();
-    assert_eq!(world.records.leftover_modules(), BTreeSet::from(["forge".to_owned()]));
+    assert_eq!(world.records.modules_only_in_buckets(), BTreeSet::from(["forge".to_owned()]));
     world.records.remove("forge");
     world.settle();
     assert!(world.buckets.is_empty());
@@ -201,7 +201,7 @@ fn many_needs_are_written_in_parts() {
     world.read();
     let needs = (0..200).map(|number| need(&format!("n{number}"))).collect();
     record(&mut world, ModuleRecords { needs: Some(needs), ..ModuleRecords::default() });
-    assert_eq!(world.records.next(NOW).len(), AT_ONCE);
+    assert_eq!(world.records.next(NOW).len(), MAX_TASKS_PER_MODULE);
     let mut world = TestBuckets::new();
     world.read();
     let needs = (0..200).map(|number| need(&format!("n{number}"))).collect();

@@ -77,23 +77,25 @@ async fn answer(node: &Node, connection: &BrokerConnection, settings: &Settings,
 /// applied.
 async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest) -> ChangeHealth {
     let HealthRequest { ref module, is_outside_rollout, .. } = *request;
-    // A rollout's request that expects nothing comes before a change, and only notes which units are running.
-    let is_before = request.expected.is_empty() && !is_outside_rollout;
-    if is_before
+    // Such a request only notes which units are running.
+    let is_before_change = request.expected.is_empty() && !is_outside_rollout;
+    if is_before_change
         && !request.hold
         && let Some(reader) = node.state().readers.get(module)
     {
         reader.signals.changed_items.lock().clear();
     }
 
-    let files = health(node, request);
+    let files = hold_or_judge(node, request);
     let is_applied = matches!(files, ModuleHealth::Applied(_));
     if !(is_applied || (is_outside_rollout && has_recovered(node, settings, module).await)) {
         let cause = match files {
             ModuleHealth::Incomplete(_) if waits_for(node, module, is_lost) => HealthCause::Lost,
             ModuleHealth::Pending(_) if waits_for(node, module, is_from_provider) => HealthCause::Provider,
             ModuleHealth::Failed(_) if node.statuses.has_failed_action(module) => HealthCause::Other,
-            ModuleHealth::Failed(_) if is_before && has_failing_programs(node, settings, module).await => {
+            ModuleHealth::Failed(_)
+                if is_before_change && has_failing_programs(node, settings, module).await =>
+            {
                 HealthCause::Other
             }
             ModuleHealth::Failed(_) => HealthCause::Files,
@@ -104,10 +106,11 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
 
     let mut affected = {
         let state = node.state();
-        let collectors = if is_outside_rollout { Vec::new() } else { collectors(&state, module, is_before) };
+        let collectors =
+            if is_outside_rollout { Vec::new() } else { collectors(&state, module, is_before_change) };
         affected_modules(node, &state, module, &collectors)
     };
-    if is_before {
+    if is_before_change {
         affected.retain(|(_, _, files)| matches!(files, ModuleFacts::Applied(_)));
     } else {
         affected.retain(|(other, relation, _)| {
@@ -123,7 +126,7 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
     let (own, mut affected) = futures::join!(observe(node, &settings.socket, module), join_all(others));
 
     // The checks of other modules have only run to find out which of them fail already.
-    if is_before {
+    if is_before_change {
         node.statuses.begin_change(module);
         affected.retain(|(_, relation, _)| *relation == Relation::Collector);
     }
@@ -135,9 +138,9 @@ async fn has_failing_programs(node: &Node, settings: &Settings, module: &str) ->
     matches!(ChangeHealth::of(programs, &[]).verdict, Verdict::Failed(_) | Verdict::CheckFailed(_))
 }
 
-fn waits_for(node: &Node, module: &str, is_meant: fn(&MissingValue) -> bool) -> bool {
+fn waits_for(node: &Node, module: &str, is_match: fn(&MissingValue) -> bool) -> bool {
     node.statuses.report(module).is_some_and(
-        |report| matches!(&report.outcome, Outcome::Waiting { waiting } if waiting.iter().any(is_meant)),
+        |report| matches!(&report.outcome, Outcome::Waiting { waiting } if waiting.iter().any(is_match)),
     )
 }
 
@@ -170,8 +173,8 @@ fn was_failing_before(node: &Node, module: &str, other: &str) -> bool {
     programs.is_some_and(|programs| node.statuses.was_failing_before(module, programs.check()))
 }
 
-/// The other modules that read an item which this one has changed in its turn. With `with_unchanged`, its
-/// unchanged items count too.
+/// The other modules that read an item which this one has changed while the rollout updated this machine. With
+/// `with_unchanged`, its unchanged items count too.
 fn collectors<'a>(state: &'a NodeState, module: &str, with_unchanged: bool) -> Vec<&'a str> {
     let Some(reader) = state.readers.get(module) else { return Vec::new() };
 
@@ -242,7 +245,7 @@ fn pending(why: &str) -> ModuleHealth {
 }
 
 /// Holds the module back or lets it go, and judges it once it has all expected inputs.
-pub(in crate::client) fn health(
+pub(in crate::client) fn hold_or_judge(
     node: &Node,
     HealthRequest { module, expected, hold, .. }: &HealthRequest,
 ) -> ModuleHealth {
@@ -277,8 +280,11 @@ pub(in crate::client) fn health(
             let is_used = reader.wants.contains(&NeededValue::Vault(secret.clone()));
             // A deletion can leave the machine without a value.
             let is_absent = state.secrets.get(&secret) == ValueState::Missing(MissingReason::Absent);
-            let answered =
-                if is_absent { state.secrets.contexts.version_of(&secret) } else { node.seen.secret(name) };
+            let answered = if is_absent {
+                state.secrets.contexts.version_of(&secret)
+            } else {
+                node.seen_versions.secret_version(name)
+            };
             !is_used || answered.is_some_and(|answered| answered >= *version)
         }
     };
@@ -287,7 +293,7 @@ pub(in crate::client) fn health(
         return pending(NOT_PROCESSED);
     }
 
-    // A request that expects nothing is only a question, and releases no hold.
+    // A request that expects nothing only asks for the state, and releases no hold.
     if !expected.is_empty() {
         reader.signals.held_until.send_replace(None);
     }

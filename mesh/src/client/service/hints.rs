@@ -64,7 +64,6 @@ impl HintContext<'_> {
                 let key = key::config_key(self.node, self.module, name).ok()?;
                 Some(format!("{key} in the bucket {}", self.registry.bucket(kind, "")?))
             }
-            // A value from another module, the provider of a service (a provision) that this one uses.
             Kind::Bound => {
                 // `provision_of` needs `PROVISION:KEY`, but the name has no key if the whole entry is
                 // missing.
@@ -74,7 +73,6 @@ impl HintContext<'_> {
                 let key = key::bound_key(self.node, self.module, provision, local).ok()?;
                 Some(format!("{key} in the bucket {}", self.registry.bucket(kind, &entry.provider)?))
             }
-            // Texts that several modules of this node contribute, each under its own key.
             Kind::Collected => {
                 // The wildcard stands for all contributors. Building the key escapes it, so that is undone.
                 let keys = key::collect_key(self.node, name, "*").ok()?.replace("=2A", "*");

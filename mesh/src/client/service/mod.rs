@@ -41,7 +41,7 @@ use self::requests::serve_requests;
 use self::status_socket::{STATUS_SOCKET, serve_status};
 use crate::broker::fetch::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::broker::membership::Membership;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, ConnectionError, ConnectionSettings, Credentials, CredentialsError};
 use crate::client::assignments::{follow_assignments, follow_consumers, run_modules};
 use crate::client::mirrors::{mirror_buckets, mirror_registry};
@@ -144,7 +144,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A running client, for the code that monitors it.
 #[derive(Debug, Clone)]
 pub struct Running {
-    overseer: SupervisorHandle,
+    supervisor: SupervisorHandle,
     node: Arc<Node>,
     connection: BrokerConnection,
 }
@@ -152,7 +152,7 @@ pub struct Running {
 impl Running {
     /// The heartbeat of the client.
     pub fn heartbeat(&self) -> Heartbeat {
-        self.overseer.heartbeat()
+        self.supervisor.heartbeat()
     }
 
     /// Returns the number of modules, and how many of them are applied.
@@ -169,30 +169,34 @@ impl Running {
     }
 }
 
-/// Runs the client until `stop` resolves, on the current actix system. Calls `begun` when all tasks have been
-/// started. The broker and the engine may be unavailable.
+/// Runs the client until `stop` resolves, on the current actix system. Calls `on_started` when all tasks have
+/// been started. The broker and the engine may be unavailable.
 pub async fn run(
     settings: Settings,
     metrics: NodeMetrics,
     clock: Clock,
-    begun: impl FnOnce(Running),
+    on_started: impl FnOnce(Running),
     stop: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
     let PreparedClient { node, connection, tasks, lock: _lock } = prepare(settings, metrics, clock).await?;
-    let overseer = tasks.supervise("client");
-    begun(Running { overseer: overseer.clone(), node: Arc::clone(&node), connection: connection.clone() });
+    let supervisor = tasks.supervise("client");
+    on_started(Running {
+        supervisor: supervisor.clone(),
+        node: Arc::clone(&node),
+        connection: connection.clone(),
+    });
 
     let ended = tokio::select! {
         () = stop => Ok(()),
-        ended = overseer.ended() => Err(NodeError::Fatal { why: ended.to_string() }),
+        ended = supervisor.ended() => Err(NodeError::Fatal { why: ended.to_string() }),
     };
 
     if ended.is_ok() {
         wait_for_reports(&node).await;
     }
 
-    overseer.stop(STOP_TIMEOUT).await;
-    node.seen.save();
+    supervisor.stop(STOP_TIMEOUT).await;
+    node.seen_versions.save();
     timeout(FLUSH_TIMEOUT, connection.client().flush()).await.or_log("flush the connection");
     ended
 }
@@ -248,12 +252,11 @@ async fn prepare(
     let lock = lock_state_directory(&settings.state)?;
     let fault = NodeError::file(&settings.state);
 
-    // State that a newer release has written is refused before it could be changed. The `seen` files have the
-    // latest versions of entries, by which older ones are recognized.
-    let seen = settings.state.join("seen.json");
-    let seen_consumers = settings.state.join("seen-consumers.json");
-    Seen::check_format(&seen)?;
-    Seen::check_format(&seen_consumers)?;
+    // State that a newer release has written is refused before it could be changed.
+    let seen_file = settings.state.join("seen.json");
+    let seen_consumers_file = settings.state.join("seen-consumers.json");
+    SeenVersions::check_format(&seen_file)?;
+    SeenVersions::check_format(&seen_consumers_file)?;
     // The directory also has the controller's keys that this machine has learned. Without them, it would
     // trust a retired key again.
     Membership::check_pins(&settings.state).map_err(fault)?;
@@ -270,7 +273,7 @@ async fn prepare(
     let machine_key = keys::machine_key(&settings.state)?;
 
     let cache = Cache::open(settings.state.join("templates"))?;
-    let seen = Seen::open(seen);
+    let seen_versions = SeenVersions::open(seen_file);
 
     let account = Account::Client { node: settings.node.clone() };
     let mut tasks = Tasks::default();
@@ -284,8 +287,15 @@ async fn prepare(
 
     let templates = TemplateStore::new(Fetcher::new(Some(connection.clone())), Some(cache));
     let timers = Timers::new(settings.pace, clock);
-    let node =
-        Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, connection.connects());
+    let node = Node::new(
+        settings.node.clone(),
+        timers,
+        templates,
+        metrics,
+        digest_key,
+        seen_versions,
+        connection.connects(),
+    );
     let node = Arc::new(node);
     tracing::info!(node = node.name, run = node.run, key = %machine_key.public(), "the client is running");
 
@@ -307,9 +317,9 @@ async fn prepare(
     // A machine that got its credentials from `join` reads only its own assignments. It needs a second task
     // to find the consumers: the modules on any machine that use a service of one of its own.
     if let Some(membership) = membership.clone() {
-        let seen = Seen::open(seen_consumers);
+        let seen_versions = SeenVersions::open(seen_consumers_file);
         tasks.add("consumers", &shared, move |(node, connection, settings)| {
-            follow_consumers(node, connection, settings.pins, Arc::clone(&membership), seen.clone())
+            follow_consumers(node, connection, settings.pins, Arc::clone(&membership), seen_versions.clone())
         });
     }
     tasks.add("assignments", &shared, move |(node, connection, settings)| {

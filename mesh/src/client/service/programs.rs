@@ -22,9 +22,10 @@ use crate::client::{Node, OwnAssignment};
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
 /// Number of modules that are observed at once. Each takes a connection to the engine.
-const AT_ONCE: usize = 16;
+const MAX_OBSERVATIONS: usize = 16;
 
-/// The latest verdict on a module by itself. Times count from the client's start.
+/// The latest verdict on a module, without regard to the modules that it affects. Times count from the client's
+/// start.
 #[derive(Debug, Clone)]
 pub(super) struct CachedVerdict {
     pub verdict: Verdict,
@@ -36,7 +37,7 @@ pub(super) struct CachedVerdict {
 
 impl CachedVerdict {
     /// The interval doubles while the verdict stays, because units die and checks begin to pass soon after a
-    /// change. A check that has passed is not hurried.
+    /// change. A healthy module that only has a check gets the longest interval at once.
     fn after(last: Option<&Self>, verdict: Verdict, has_unit: bool, now: Duration) -> Self {
         let is_same =
             |last: &&Self| std::mem::discriminant(&last.verdict) == std::mem::discriminant(&verdict);
@@ -97,7 +98,7 @@ fn schedule(node: &Node) -> Vec<(Duration, String)> {
             report.revision == assigned.revision && matches!(report.outcome, Outcome::Applied { .. })
         });
         if is_applied && planned_programs(assigned).is_some_and(PlannedPrograms::is_observable) {
-            let due = node.statuses.verdict(module).map_or(Duration::ZERO, |kept| kept.due);
+            let due = node.statuses.verdict(module).map_or(Duration::ZERO, |cached| cached.due);
             schedule.push((due, module.clone()));
         }
     }
@@ -120,7 +121,7 @@ pub(super) async fn watch_programs(node: Arc<Node>, socket: PathBuf) -> Result<(
                 next = Some(due);
                 break;
             }
-            if observing.len() < AT_ONCE && observing.insert(module.clone()) {
+            if observing.len() < MAX_OBSERVATIONS && observing.insert(module.clone()) {
                 observations.push(async move {
                     observe(node, socket, &module).await;
                     module
@@ -148,7 +149,7 @@ mod tests {
             Some(CachedVerdict::after(Some(last), verdict.clone(), has_unit, last.due))
         };
         let first = CachedVerdict::after(None, verdict.clone(), has_unit, Duration::ZERO);
-        std::iter::successors(Some(first), next).take(9).map(|kept| kept.due.as_secs()).collect()
+        std::iter::successors(Some(first), next).take(9).map(|cached| cached.due.as_secs()).collect()
     }
 
     #[test]

@@ -100,7 +100,7 @@ struct ModuleProgress {
     report: Option<Arc<Report>>,
     /// What was observed of its programs since that report.
     verdict: Option<CachedVerdict>,
-    /// That report is a failure of an action, and all files are written.
+    /// The report is about a failed action, and all files are written.
     has_failed_action: bool,
     /// Its check command, if that failed at the last observation.
     failing_check: Option<Vec<String>>,

@@ -61,7 +61,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Stat
         if let Some(cause) = cause {
             causes.insert(module.clone(), cause);
         }
-        if let Some(rendered) = node.seen.revision(module) {
+        if let Some(rendered) = node.seen_versions.rendered_revision(module) {
             changes.insert(module.clone(), rendered.change);
         }
     }
@@ -95,27 +95,27 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Stat
 
 /// The latest verdict on a module whose files are applied, unless it is healthy.
 fn problem_of_programs(node: &Node, module: &str) -> Option<(ModuleHealth, HealthCause)> {
-    let Some(kept) = node.statuses.verdict(module) else {
+    let Some(cached) = node.statuses.verdict(module) else {
         let health =
             ModuleHealth::Pending("the module's services have not had a health check yet".to_owned());
         return Some((health, HealthCause::Other));
     };
 
-    let health = match kept.verdict {
+    let health = match cached.verdict {
         Verdict::Failed(reason) => ModuleHealth::Failed(reason),
         Verdict::CheckFailed(error) => ModuleHealth::Failed(check_failure(&error)),
         Verdict::Pending(reason) => ModuleHealth::Pending(reason),
         Verdict::Incomplete(reason) | Verdict::Unchecked(reason) => ModuleHealth::Incomplete(reason),
         Verdict::Healthy => return None,
     };
-    Some((health, kept.cause))
+    Some((health, cached.cause))
 }
 
 fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {
     let secret_version = |want: &NeededValue| match want {
         NeededValue::Vault(name) if state.secrets.has(name) => {
             let name = name.to_string();
-            let version = node.seen.secret(&name)?;
+            let version = node.seen_versions.secret_version(&name)?;
             Some((name, version))
         }
         _ => None,

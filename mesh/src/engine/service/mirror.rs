@@ -3,7 +3,7 @@
 //! The engine removes the files of a module that has no plan, so an assignment that is invalid, or missing without
 //! a required signature, never takes the plan away.
 //!
-//! `Seen` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
+//! `SeenVersions` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
 //! on disk may be out of date, so no module is removed until the first snapshot from the broker is complete.
 
 mod migrate;
@@ -22,7 +22,7 @@ use serde_json::json;
 use super::sources::PlansSender;
 use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
@@ -39,7 +39,7 @@ const ARRIVALS: &str = "/arrivals";
 /// Refuses a state directory in which a newer version saved assignments.
 pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
     format::check_file_up_to(format::MIRROR, &state.join(SAVED), FORMAT)?;
-    Seen::check_format(&state.join(SEEN))
+    SeenVersions::check_format(&state.join(SEEN))
 }
 
 #[derive(Debug, Clone)]
@@ -58,14 +58,14 @@ pub(super) struct MirrorSource {
 
 /// Follows the assignments and publishes changes. Never ends.
 pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), String> {
-    let seen = Seen::open(source.state.join(SEEN));
+    let seen_versions = SeenVersions::open(source.state.join(SEEN));
     let mut watcher = AssignmentWatcher::new(
         source.connection.clone(),
         Some(&source.node),
         source.pins.clone(),
-        seen.clone(),
+        seen_versions.clone(),
     );
-    let mut mirror = AssignmentMirror::open(source, seen);
+    let mut mirror = AssignmentMirror::open(source, seen_versions);
     mirror.publish_saved();
 
     loop {
@@ -92,7 +92,7 @@ struct AssignmentMirror {
     declared: BTreeMap<String, Arc<EnginePlan>>,
     /// The serial number and the cause of each module's last change, which may be its removal.
     arrivals: BTreeMap<String, Arrival>,
-    seen: Seen,
+    seen_versions: SeenVersions,
     /// Modules received in the current snapshot.
     received: BTreeSet<String>,
     /// The first snapshot is complete. Before that, a module may only seem to be missing.
@@ -100,12 +100,12 @@ struct AssignmentMirror {
 }
 
 impl AssignmentMirror {
-    fn open(source: MirrorSource, seen: Seen) -> Self {
+    fn open(source: MirrorSource, seen_versions: SeenVersions) -> Self {
         let text = std::fs::read(source.state.join(SAVED)).unwrap_or_else(|_| b"{}".to_vec());
         let saved = parse_saved(&text);
         let arrivals = parse_arrivals(&text).unwrap_or_else(|| migrate::arrivals(&saved));
         if !source.pins.is_empty() {
-            migrate::remember_serials(&source.node, &saved, &seen);
+            migrate::remember_serials(&source.node, &saved, &seen_versions);
         }
 
         let mut declared = BTreeMap::new();
@@ -115,7 +115,7 @@ impl AssignmentMirror {
             }
         }
 
-        Self { source, saved, declared, arrivals, seen, received: BTreeSet::new(), is_loaded: false }
+        Self { source, saved, declared, arrivals, seen_versions, received: BTreeSet::new(), is_loaded: false }
     }
 
     fn plans(&self) -> EnginePlans {
@@ -167,7 +167,7 @@ impl AssignmentMirror {
         if !self.source.pins.is_empty() {
             // Only a signed removal removes a module. One that is merely missing stays declared.
             let prefix = format!("{}.", esc(&self.source.node));
-            let signed_keys = self.seen.signed_keys(&prefix);
+            let signed_keys = self.seen_versions.signed_keys(&prefix);
             for module in signed_keys.iter().filter_map(|key| module_of(key)) {
                 self.keep(&module);
             }

@@ -48,7 +48,7 @@ impl Engine {
             revision,
             inputs: inputs.map(|inputs| RevisionId { values: Some(inputs), ..revision }),
             is_rollback: is_rollback || is_plan_rolled_back,
-            is_undone: undone_files.is_some(),
+            is_input_rollback: undone_files.is_some(),
             is_blocked,
         };
         let mut request = ModuleRequest::checkpoint(plans, plan);
@@ -72,7 +72,7 @@ impl Engine {
         }
 
         let mut written = Written::default();
-        if is_blocked && (announced.is_rollback || announced.is_undone) {
+        if is_blocked && (announced.is_rollback || announced.is_input_rollback) {
             written = self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(outdated)?;
         }
 

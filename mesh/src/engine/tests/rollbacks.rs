@@ -126,9 +126,9 @@ fn rollback_restores_every_write_mode() {
         machine.arrive("forge", 2, because(ChangeCause::Restore));
         machine.pending();
         machine = machine.apply(&bad, crash);
-        let is_undone = matches!(crash, Crash::BeforePlacing | Crash::AfterPlacing);
-        assert_eq!(machine.pending().is_empty(), is_undone, "{crash:?}");
-        if is_undone {
+        let is_input_rollback = matches!(crash, Crash::BeforePlacing | Crash::AfterPlacing);
+        assert_eq!(machine.pending().is_empty(), is_input_rollback, "{crash:?}");
+        if is_input_rollback {
             compare("crash", before.clone(), &machine);
             machine = machine.apply(&bad, Crash::Never);
             machine.pending();

@@ -55,7 +55,7 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
                     }
 
                     highest = revision;
-                    note_revision(service, highest);
+                    note_assignments_revision(service, highest);
                 }
                 Assigned::Gone(key) => {
                     if let Some([node, module]) = key::parts(&key) {
@@ -79,7 +79,7 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
 }
 
 /// Wakes the requests that wait for this revision of the assignments, unless these are still being loaded.
-fn note_revision(service: &VaultService, revision: u64) {
+fn note_assignments_revision(service: &VaultService, revision: u64) {
     service.assigned.send_if_modified(|known| match known {
         Some(known) if *known != revision => {
             *known = revision;

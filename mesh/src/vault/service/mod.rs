@@ -52,7 +52,7 @@ use self::requests::serve_requests;
 use self::restore::{compare_with_broker, publish_marks};
 use self::serve::{ServeSide, answer_service};
 use crate::broker::assigned::AssignmentWatcher;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, ConnectionError, ConnectionSettings, Credentials};
 use crate::control::members::MemberCache;
 use crate::format::NewerFormat;
@@ -200,7 +200,7 @@ pub async fn run(
     // The tasks open these two files later: the seen assignments, and the list of machines that have joined.
     // One that they couldn't read must stop the start.
     let seen = settings.store.with_extension(SEEN);
-    Seen::check_format(&seen)?;
+    SeenVersions::check_format(&seen)?;
     let member_cache = settings.store.with_extension(MemberCache::FILE);
     MemberCache::open(&member_cache, &[]).map_err(ServiceError::file(&member_cache))?;
 
@@ -291,8 +291,12 @@ fn answering_tasks(
 
     tasks.add("vault", &(shared.clone(), pins, seen), async |((service, connection), pins, seen)| {
         let answer = async || {
-            let assignments =
-                AssignmentWatcher::new(connection.clone(), None, pins.clone(), Seen::open(seen.clone()));
+            let assignments = AssignmentWatcher::new(
+                connection.clone(),
+                None,
+                pins.clone(),
+                SeenVersions::open(seen.clone()),
+            );
 
             service.is_compared.send_replace(false);
             let announce = async {

@@ -27,7 +27,7 @@ use super::super::Module;
 use crate::broker::StreamEntry;
 use crate::broker::bucket::BucketEvent;
 use crate::broker::fetch::{Fetcher, TemplateStore};
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 use crate::client::engine::{EngineReply, EngineRequest};
 use crate::client::lookup::{Consumers, RegistryView};
 use crate::client::mirrors::{Bucket, Mirror};
@@ -86,7 +86,7 @@ impl ModuleDriver {
             TemplateStore::new(Fetcher::new(None), None),
             NodeMetrics::new().unwrap(),
             DigestKey::new(Zeroizing::new([7; 32])),
-            Seen::open("/does/not/exist".into()),
+            SeenVersions::open("/does/not/exist".into()),
             connected,
         );
         for bucket in [config(), items()] {
@@ -161,9 +161,11 @@ impl ModuleDriver {
             assert!(plan.contains("bad"), "{fault}");
         }
         let (digest, planned) = (Digest::of(text.as_bytes()), assignment.planned);
-        let is_validated = plan.contains("validate");
-        self.node
-            .assign("forge", Some(OwnAssignment { revision, digest, planned, scope: None, is_validated }));
+        let has_validate_command = plan.contains("validate");
+        self.node.assign(
+            "forge",
+            Some(OwnAssignment { revision, digest, planned, scope: None, has_validate_command }),
+        );
         if self.module.as_ref().is_none_or(JoinHandle::is_finished) {
             let module = Module::new(Arc::clone(&self.node), "forge".to_owned(), self.phase);
             self.module = Some(tokio::spawn(module.run()));
@@ -294,7 +296,7 @@ impl ModuleDriver {
 
     /// Returns whether all records of the module are to be deleted.
     pub(super) fn is_removed(&self) -> bool {
-        self.node.records().wanted["forge"].is_gone
+        self.node.records().wanted["forge"].is_unassigned
     }
 
     /// Returns whether the tool runner is told that all values may have changed, and forgets it.

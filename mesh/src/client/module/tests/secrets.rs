@@ -7,7 +7,7 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest};
 
 use super::drive::ModuleDriver;
-use crate::client::service::health::health;
+use crate::client::service::health::hold_or_judge;
 
 const PLAN: &str =
     r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}],"secrets":[{"name":"pw"}]"#;
@@ -33,20 +33,20 @@ async fn applied() -> ModuleDriver {
 async fn hold_lasts_while_a_rollout_asks() {
     let mut drive = applied().await;
     let request = HealthRequest { module: "forge".to_owned(), ..HealthRequest::default() };
-    health(&drive.node, &HealthRequest { hold: true, ..request.clone() });
+    hold_or_judge(&drive.node, &HealthRequest { hold: true, ..request.clone() });
     drive.secret(SECRET, "two").await;
 
     let title =
         ExpectedInput::Entry { config: Some("title".to_owned()), sha256: Some(Digest::of(b"second").hex()) };
     let request = HealthRequest { expected: vec![title], ..request };
     for _ in 0..35 {
-        health(&drive.node, &request);
+        hold_or_judge(&drive.node, &request);
         drive.pass(Duration::from_secs(1)).await;
         assert_eq!(drive.writes.len(), 1);
     }
 
     drive.config("title", "second").await;
-    health(&drive.node, &request);
+    hold_or_judge(&drive.node, &request);
     drive.settle().await;
     assert_eq!((drive.writes.len(), drive.sent()[0].1.as_str()), (2, "second two"));
 }

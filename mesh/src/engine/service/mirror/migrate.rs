@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::signature::serial_in_assignment;
 use quartermaster_mesh_proto::transition::Arrival;
 
 use super::SavedAssignment;
-use crate::broker::seen::Seen;
+use crate::broker::seen::SeenVersions;
 
 /// Earlier releases knew only ordinary changes. The serial number 0 ends no handover, so files stay until the
 /// broker has sent the real one.
@@ -20,14 +20,18 @@ pub(super) fn arrivals(saved: &BTreeMap<String, SavedAssignment>) -> BTreeMap<St
 }
 
 /// Records the serial numbers of the saved assignments, so that older assignments are refused.
-pub(super) fn remember_serials(node: &str, saved: &BTreeMap<String, SavedAssignment>, seen: &Seen) {
+pub(super) fn remember_serials(
+    node: &str,
+    saved: &BTreeMap<String, SavedAssignment>,
+    seen_versions: &SeenVersions,
+) {
     for (module, assignment) in saved {
         let Ok(key) = key::module_key(node, module) else { continue };
         let Some(serial) = serial_in_assignment(assignment.value.as_bytes()) else { continue };
-        if !seen.has_serial(&key) {
-            seen.note_serial(&key, serial);
+        if !seen_versions.has_serial(&key) {
+            seen_versions.note_serial(&key, serial);
         }
     }
 
-    seen.save();
+    seen_versions.save();
 }
