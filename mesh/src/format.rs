@@ -47,7 +47,7 @@ pub(crate) const VAULT: u64 = 4;
 /// The version of the engine's copy of its assignments, which has the cause of each change since 3.
 /// Since 4, that can be `--keep-files`, and a rollback lists its paths.
 pub(crate) const MIRROR: u64 = 4;
-/// The version of the files of fields, which state it since 2.
+/// The version of the lists of members, which state it since 2.
 pub(crate) const MEMBERS: u64 = 2;
 /// The field of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
@@ -96,7 +96,7 @@ pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, fix: 
     })
 }
 
-/// Reads a file of a store. A command that was run with `sudo` may have left it to root.
+/// A command that was run with `sudo` may have made root the owner of the file, so the error says to check that.
 pub(crate) fn read_store(file: &Path) -> io::Result<Vec<u8>> {
     fs::read(file).map_err(|error| {
         let message =

@@ -15,8 +15,7 @@ use crate::join::{CLIENT_CREDENTIALS, ENGINE_CREDENTIALS, JoinSettings, MeshAddr
 use crate::{client, engine};
 
 /// Runs client and engine of a machine on this thread and as this user, with the credentials that `join` has
-/// written to `dir`. Files are written below `dir/root`, and commands are in `dir/commands`. For trials and
-/// emulated machines.
+/// written to `dir`. Files are written below `dir/root`, and commands are in `dir/commands`.
 pub async fn run_machine(settings: &JoinSettings, dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let JoinSettings { mesh: MeshAddress { servers, pin, .. }, node, .. } = settings;
     let dir = fs::canonicalize(dir).map_err(MeshError::read(dir))?;

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use crate::error::MeshError;
 
-/// Precedes a seed that must only be used over TLS, on a broker that also accepts connections without. Releases
+/// Precedes a seed that must only be used over TLS, on a broker that also accepts plain connections. Releases
 /// that don't know the brokers' CA then find no seed, instead of using it without TLS.
 pub(crate) const TLS_SEED: &str = "tls-seed: ";
 
@@ -113,7 +113,8 @@ impl SigningNkey {
     /// checks.
     pub fn sign_request(&self, now: WallClock, subject: &str, body: &[u8]) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        headers.insert(HEADER, self.sign(next_serial(0, now), subject, body).as_str());
+        let now_millis = next_serial(0, now);
+        headers.insert(HEADER, self.sign(now_millis, subject, body).as_str());
         headers
     }
 

@@ -24,11 +24,11 @@ use crate::broker::{BrokerConnection, StreamEntry};
 /// has one change for this many known serial numbers.
 const SERIALS_PER_CHANGE: usize = 16;
 /// A batch ends early if no change arrives for this long.
-const FLOOD_PAUSE: Duration = Duration::from_millis(20);
+const BATCH_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The least time between two batches, for each known serial number. It limits the cost of changes that
 /// trickle in.
-const REST_PER_SERIAL: Duration = Duration::from_micros(10);
-const MAX_REST: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL_PER_SERIAL: Duration = Duration::from_micros(10);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,8 +95,7 @@ pub(crate) struct AssignmentWatcher {
     seen_versions: SeenVersions,
     /// The events of the next batch.
     received: Vec<BucketEvent>,
-    /// That batch doesn't end before this.
-    rest_until: Instant,
+    earliest_batch_end: Instant,
     /// By module: the serial number of its last accepted entry, why it changed, and which files move. `None`
     /// if the assignments of all machines are watched.
     arrivals: Option<BTreeMap<String, Arrival>>,
@@ -105,9 +104,7 @@ pub(crate) struct AssignmentWatcher {
 impl AssignmentWatcher {
     /// Watches the assignments of a node, or of all nodes.
     ///
-    /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
-    /// them. `seen_versions` is the state saved by earlier runs, which is used to detect replayed entries and restored
-    /// buckets.
+    /// If there are `pins`, entries must be signed with one of them.
     pub(crate) fn new(
         connection: BrokerConnection,
         node: Option<&str>,
@@ -128,7 +125,7 @@ impl AssignmentWatcher {
             pins,
             seen_versions,
             received: Vec::new(),
-            rest_until: Instant::now(),
+            earliest_batch_end: Instant::now(),
             arrivals: node.is_some().then(BTreeMap::new),
         }
     }
@@ -139,13 +136,13 @@ impl AssignmentWatcher {
             self.received = self.bucket.next().await;
         }
 
-        while Instant::now() < self.rest_until
-            && let Ok(more) = timeout_at(self.rest_until, self.bucket.next()).await
+        while Instant::now() < self.earliest_batch_end
+            && let Ok(more) = timeout_at(self.earliest_batch_end, self.bucket.next()).await
         {
             self.received.extend(more);
         }
         while self.received.len() < self.seen_versions.serial_count() / SERIALS_PER_CHANGE
-            && let Ok(more) = timeout(FLOOD_PAUSE, self.bucket.next()).await
+            && let Ok(more) = timeout(BATCH_IDLE_TIMEOUT, self.bucket.next()).await
         {
             self.received.extend(more);
         }
@@ -155,9 +152,9 @@ impl AssignmentWatcher {
         // Save before the changes take effect, so that no older assignment is accepted after a crash.
         self.seen_versions.save();
 
-        let rest =
-            REST_PER_SERIAL.saturating_mul(self.seen_versions.serial_count().try_into().unwrap_or(u32::MAX));
-        self.rest_until = Instant::now() + rest.min(MAX_REST);
+        let interval = BATCH_INTERVAL_PER_SERIAL
+            .saturating_mul(self.seen_versions.serial_count().try_into().unwrap_or(u32::MAX));
+        self.earliest_batch_end = Instant::now() + interval.min(MAX_BATCH_INTERVAL);
         changes
     }
 
@@ -172,7 +169,6 @@ impl AssignmentWatcher {
         let mut arrival = Arrival { serial: serial.unwrap_or_default(), ..Arrival::default() };
         let Some(header) = entry.headers.get(transition::HEADER) else { return Ok(arrival) };
 
-        // `trusted` gives the configured pins, or their successors if the controller's key was replaced.
         if !self.pins.is_empty() {
             Transition::verify(
                 header.as_str(),
@@ -188,7 +184,7 @@ impl AssignmentWatcher {
     fn read(&mut self, event: BucketEvent) -> Option<Assigned> {
         let is_pinned = !self.pins.is_empty();
         match event {
-            // It would be refused for its missing signature, but there is no assignment to protect or to warn
+            // An unsigned removal is normally refused, but here there is no assignment to protect or to warn
             // about.
             BucketEvent::Put { key, entry: Ok(entry), .. }
                 if is_pinned && self.removes_nothing(&key, &entry) =>
@@ -221,8 +217,6 @@ impl AssignmentWatcher {
             }
             BucketEvent::Deleted(key) => Some(Assigned::Gone(key)),
             BucketEvent::Loaded => Some(Assigned::Loaded),
-            // The watcher holds back the removals of `keys` entries, because the broker may only have lost
-            // them.
             BucketEvent::Held { keys, wait, revision } => {
                 tracing::warn!(
                     keys,
@@ -234,7 +228,7 @@ impl AssignmentWatcher {
                 // With pins, the delayed removals will be ignored anyway, so callers needn't wait for them.
                 is_pinned.then_some(Assigned::Restored { revision })
             }
-            // `Outdated`: a restored bucket has an older entry than the last one seen, which stays valid.
+            // After `Outdated`, the last entry that was seen stays valid.
             BucketEvent::NoBucket | BucketEvent::Outdated(_) => None,
         }
     }

@@ -46,7 +46,7 @@ impl UserClaims {
     }
 
     /// Whether this JWT has the role `Provider`. The role is the first tag of the JWT.
-    pub(crate) fn has_provider(&self) -> bool {
+    pub(crate) fn has_provider_role(&self) -> bool {
         let role = self.nats.pointer("/tags/0").and_then(Value::as_str).and_then(MachineRole::from_name);
         role == Some(MachineRole::Provider)
     }

@@ -23,7 +23,7 @@ impl RetryDelays {
         Self { first: Duration::from_mins(10), cap: Duration::from_mins(10), jitter: false };
     /// The archive is invalid or has the wrong digest.
     pub(crate) const WRONG_ARCHIVE: Self = Self::new(Duration::from_mins(1), Duration::from_mins(10));
-    /// The engine is unavailable or has another version of their list.
+    /// The engine is unavailable, or has another version of the module's plan.
     pub(crate) const ENGINE: Self = Self::new(Duration::from_millis(500), Duration::from_secs(10));
     /// How long a read through `serve` waits for its answer.
     pub(super) const RELAY: Self = Self::new(Duration::from_secs(1), Duration::from_secs(8));
@@ -34,9 +34,9 @@ impl RetryDelays {
         Self { first, cap, jitter: true }
     }
 
-    /// Returns the delay before the next attempt. `failed` counts earlier failures: 0 after the first one.
-    pub fn delay(&self, failed: u32) -> Duration {
-        let plain = Backoff { first: self.first, cap: self.cap }.delay(failed);
+    /// Returns the delay before the next attempt. `earlier_failures` is 0 after the first failure.
+    pub fn delay(&self, earlier_failures: u32) -> Duration {
+        let plain = Backoff { first: self.first, cap: self.cap }.delay(earlier_failures);
         if self.jitter { plain.mul_f64(rand::random_range(0.8..1.2)) } else { plain }
     }
 }
@@ -57,10 +57,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn delays_double_to_their_cap_with_a_fifth_of_jitter(failed in 0..200_u32) {
+        fn delays_double_to_their_cap_with_a_fifth_of_jitter(earlier_failures in 0..200_u32) {
             for (backoff, first, cap) in ALL {
-                let plain = Duration::from_millis(first.saturating_mul(2_u64.saturating_pow(failed)).min(cap));
-                let delay = backoff.delay(failed);
+                let plain = Duration::from_millis(first.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(cap));
+                let delay = backoff.delay(earlier_failures);
                 prop_assert!(delay >= plain.mul_f64(0.799) && delay <= plain.mul_f64(1.201), "{:?} {:?}", backoff, delay);
             }
         }
@@ -68,6 +68,9 @@ mod tests {
 
     #[test]
     fn a_refusal_is_retried_after_exactly_ten_minutes() {
-        assert_eq!([0, 9].map(|failed| RetryDelays::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
+        assert_eq!(
+            [0, 9].map(|earlier_failures| RetryDelays::REFUSED.delay(earlier_failures)),
+            [Duration::from_mins(10); 2]
+        );
     }
 }

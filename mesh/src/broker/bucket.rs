@@ -22,8 +22,7 @@ use crate::format;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;
-/// How long removals are delayed if a bucket seems to be lost or restored from a backup.
-const HOLD: Duration = Duration::from_mins(10);
+const REMOVAL_DELAY: Duration = Duration::from_mins(10);
 
 /// A change in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +82,7 @@ impl BucketWatcher {
         loop {
             let release_at = self.entries.held_until();
             let mut changes = tokio::select! {
-                // It doesn't end as long as there is a receiver.
+                // The stream doesn't end as long as there is a receiver.
                 () = &mut self.stream => pending().await,
                 Some(event) = self.received.recv() => self.entries.handle(self.began.elapsed(), event),
                 () = sleep_until(self.began + release_at.unwrap_or_default()), if release_at.is_some() => {
@@ -261,10 +260,10 @@ impl Entries {
         let Snapshot { keys, highest, .. } = snapshot;
         let gone: BTreeSet<String> = self.known.keys().filter(|key| !keys.contains(*key)).cloned().collect();
 
-        let has_gone_back = highest < self.highest;
-        if has_gone_back {
+        let is_restored = highest < self.highest;
+        if is_restored {
             // Another snapshot doesn't extend a delay that has begun.
-            let until = self.held_until().unwrap_or(now + HOLD);
+            let until = self.held_until().unwrap_or(now + REMOVAL_DELAY);
             let wait = until.saturating_sub(now);
             changes.push(BucketEvent::Held { keys: gone.len(), wait, revision: highest });
             self.held = Some(HeldRemovals { until, keys: gone });

@@ -32,20 +32,20 @@ use crate::logged::OrLog as _;
 /// How often an idle consumer sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// Time after which the broker deletes a consumer without subscribers.
-const INACTIVE: Duration = Duration::from_secs(30);
+const INACTIVE_THRESHOLD: Duration = Duration::from_secs(30);
 /// The status of heartbeats and of requests for flow control.
 const CONTROL_STATUS: u16 = 100;
 /// A consumer is considered lost after two missed heartbeats and this, unless the broker is late with
 /// everything.
-const LATE: Duration = Duration::from_secs(1);
+const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
 /// How often in a row a late broker is given more time.
-const MAX_EXCUSED: u32 = 3;
+const MAX_SILENCE_EXTENSIONS: u32 = 3;
 /// Timeout for the next entry of [`read_all`].
-const NEXT_LIMIT: Duration = Duration::from_secs(10);
-/// How many consumers [`begin`] asks a cluster for at most, and how long it waits before it asks for the next
-/// one.
+const NEXT_ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many consumers [`open_consumer`] asks a cluster for at most, and how long it waits before it asks for the
+/// next one.
 const CLUSTER_ATTEMPTS: u32 = 10;
-const NEXT_ATTEMPT: Duration = Duration::from_secs(1);
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of a stream to watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,14 +105,20 @@ pub(super) async fn watch_with_consumer(
     target: StreamFilter,
     out: mpsc::Sender<StreamEvent>,
 ) {
-    let mut failed: u32 = 0;
+    let mut failures: u32 = 0;
     loop {
-        connection.report_old_broker();
-        let ended = match begin(&connection, &target, Account::follower, DeliverPolicy::LastPerSubject).await
+        connection.log_old_broker_once();
+        let ended = match open_consumer(
+            &connection,
+            &target,
+            Account::follower,
+            DeliverPolicy::LastPerSubject,
+        )
+        .await
         {
             Ok(OpenConsumer { inbox, pending, .. }) => {
-                failed = 0;
-                listen(&connection, &target, inbox, pending, &out).await
+                failures = 0;
+                forward_deliveries(&connection, &target, inbox, pending, &out).await
             }
             Err(ConsumerError::NoStream) => out.send(StreamEvent::NoBucket).await,
             Err(error) => {
@@ -127,11 +133,11 @@ pub(super) async fn watch_with_consumer(
         let mut connects = connection.connects();
         connects.mark_unchanged();
         tokio::select! {
-            () = tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failed)) => {}
+            () = tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failures)) => {}
             _ = connects.changed() => {}
             () = out.closed() => return,
         }
-        failed = failed.saturating_add(1);
+        failures = failures.saturating_add(1);
     }
 }
 
@@ -149,7 +155,7 @@ struct OpenConsumer {
 /// Before nats-server 2.15, a cluster keeps placing consumers on a crashed broker for minutes, and such a
 /// request gets no reply. Accounts that may choose names therefore send further requests, and use the first
 /// consumer that is created.
-async fn begin(
+async fn open_consumer(
     connection: &BrokerConnection,
     target: &StreamFilter,
     fixed_name: fn(&Account) -> String,
@@ -157,15 +163,15 @@ async fn begin(
 ) -> Result<OpenConsumer, ConsumerError> {
     let may_choose_names = connection.account().manages_streams();
     if !may_choose_names {
-        return begin_named(connection, target, fixed_name(connection.account()), policy).await;
+        return open_named_consumer(connection, target, fixed_name(connection.account()), policy).await;
     }
 
     let attempts = if connection.is_clustered() { CLUSTER_ATTEMPTS } else { 1 };
     let attempt = |number| async move {
         if number > 0 {
-            tokio::time::sleep(NEXT_ATTEMPT * number).await;
+            tokio::time::sleep(NEXT_ATTEMPT_DELAY * number).await;
         }
-        begin_named(connection, target, Uuid::new_v4().simple().to_string(), policy).await
+        open_named_consumer(connection, target, Uuid::new_v4().simple().to_string(), policy).await
     };
 
     let mut open: FuturesUnordered<_> = (0..attempts).map(attempt).collect();
@@ -177,7 +183,7 @@ async fn begin(
     Err(ConsumerError::Unreadable)
 }
 
-async fn begin_named(
+async fn open_named_consumer(
     connection: &BrokerConnection,
     target: &StreamFilter,
     name: String,
@@ -196,9 +202,9 @@ async fn begin_named(
         ack_policy: AckPolicy::None,
         filter_subject: filter.clone(),
         idle_heartbeat: heartbeat(connection, target),
-        inactive_threshold: INACTIVE,
+        inactive_threshold: INACTIVE_THRESHOLD,
         // Only large reads get flow control, and only while the broker lets this account reply to it.
-        flow_control: connection.paces(target),
+        flow_control: connection.uses_flow_control(target),
         max_deliver: 1,
         memory_storage: true,
         num_replicas: 1,
@@ -230,7 +236,10 @@ async fn create_or_replace(
 
     // The consumer is left over from a lost connection or an earlier run. If it stays, the next attempt says
     // so.
-    patient_jetstream(connection).delete_consumer_from_stream(name, stream).await.or_log("delete a consumer");
+    jetstream_with_extended_timeout(connection)
+        .delete_consumer_from_stream(name, stream)
+        .await
+        .or_log("delete a consumer");
     create(connection, stream, config).await
 }
 
@@ -240,8 +249,9 @@ async fn create(
     config: &push::Config,
 ) -> Result<u64, ConsumerError> {
     let began = Instant::now();
-    let created =
-        patient_jetstream(connection).create_consumer_strict_on_stream(config.clone(), stream).await;
+    let created = jetstream_with_extended_timeout(connection)
+        .create_consumer_strict_on_stream(config.clone(), stream)
+        .await;
     if is_machine(connection) && connection.is_connected() {
         // A slow reply extends this machine's timeouts, so that its retries don't swamp a busy broker.
         connection.timeout_extension.note(began.elapsed());
@@ -251,8 +261,8 @@ async fn create(
     Ok(consumer.cached_info().num_pending)
 }
 
-/// A context whose timeout is longer while the brokers are slow.
-fn patient_jetstream(connection: &BrokerConnection) -> jetstream::Context {
+/// The timeout is longer while the brokers are slow.
+fn jetstream_with_extended_timeout(connection: &BrokerConnection) -> jetstream::Context {
     let mut context = connection.jetstream().clone();
     context.set_timeout(super::JETSTREAM_TIMEOUT + connection.timeout_extension.extra());
     context
@@ -263,8 +273,8 @@ const fn is_machine(connection: &BrokerConnection) -> bool {
     matches!(connection.account(), Account::Client { .. } | Account::Engine { .. })
 }
 
-/// The interval of an idle consumer's heartbeats. It is longer for the registry, the bucket that says where
-/// each kind of value is stored: every joined machine follows it, and it rarely changes.
+/// The interval of an idle consumer's heartbeats. It is longer for the registry: every joined machine follows
+/// it, and it rarely changes.
 fn heartbeat(connection: &BrokerConnection, target: &StreamFilter) -> Duration {
     if connection.feed.is_some() && target.stream == accounts::kv_stream(key::REGISTRY) {
         6 * HEARTBEAT
@@ -277,7 +287,7 @@ pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
 
 /// Passes on what a consumer delivers, until an entry may have been missed or the receiver is dropped.
 #[expect(clippy::result_large_err, reason = "the channel returns the event, and only once")]
-async fn listen(
+async fn forward_deliveries(
     connection: &BrokerConnection,
     target: &StreamFilter,
     mut inbox: Subscriber,
@@ -294,20 +304,20 @@ async fn listen(
             () = &mut reconnected => return out.send(StreamEvent::Lost).await,
             () = out.closed() => return Ok(()),
             next = inbox.next() => next,
-            () = silence(connection, heartbeat(connection, target)) => None,
+            () = wait_for_silence_timeout(connection, heartbeat(connection, target)) => None,
         };
         let Some(message) = next else { return out.send(StreamEvent::Lost).await };
 
-        match delivered(connection, message).await {
+        match handle_delivery(connection, message).await {
             Delivered::Entry { sequence, entry } if sequence == last + 1 => {
                 last = sequence;
                 let event = if target.is_bucket { bucket_event(entry) } else { StreamEvent::Entry(entry) };
                 out.send(event).await?;
             }
             // If the broker is idle before the end of the snapshot, the rest was purged or has expired.
-            Delivered::Alive(delivered) if delivered == last && last >= pending => {}
+            Delivered::Heartbeat(delivered) if delivered == last && last >= pending => {}
             Delivered::Other => {}
-            Delivered::Entry { .. } | Delivered::Alive(_) | Delivered::Stuck => {
+            Delivered::Entry { .. } | Delivered::Heartbeat(_) | Delivered::FlowControlDenied => {
                 return out.send(StreamEvent::Lost).await;
             }
         }
@@ -316,20 +326,20 @@ async fn listen(
 
 /// Ends when a consumer that sends nothing must be replaced. Replacing those of a late broker would add to
 /// its load.
-async fn silence(connection: &BrokerConnection, heartbeat: Duration) {
+async fn wait_for_silence_timeout(connection: &BrokerConnection, heartbeat: Duration) {
     tokio::time::sleep(2 * heartbeat + connection.timeout_extension.extra()).await;
-    for _ in 0..MAX_EXCUSED {
+    for _ in 0..MAX_SILENCE_EXTENSIONS {
         // Any request shows whether the broker is late, but it must be one that the account may send. Every
         // account that reads may delete its own consumer, which has no effect on a stream that doesn't exist.
         let probe = accounts::delete("mesh-probe", &connection.account().follower());
-        if !connection.is_connected() || connection.is_prompt(probe).await {
+        if !connection.is_connected() || connection.probe_responsiveness(probe).await {
             break;
         }
         tokio::time::sleep(HEARTBEAT).await;
     }
 
     // The broker may have continued only just now.
-    tokio::time::sleep(LATE).await;
+    tokio::time::sleep(HEARTBEAT_GRACE).await;
 }
 
 /// Returns up to `max_entries` entries of a target, in order. An account can read only one thing from a
@@ -382,26 +392,26 @@ async fn read_with_consumer(
     max_bytes: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
     let OpenConsumer { name, mut inbox, pending } =
-        begin(connection, target, Account::reader, policy).await?;
+        open_consumer(connection, target, Account::reader, policy).await?;
 
     let mut found = Vec::new();
     let mut length = 0;
     for number in 1..=pending.min(max_entries) {
         let entry = loop {
             let Ok(Some(next)) =
-                timeout(NEXT_LIMIT + connection.timeout_extension.extra(), inbox.next()).await
+                timeout(NEXT_ENTRY_TIMEOUT + connection.timeout_extension.extra(), inbox.next()).await
             else {
                 return Err(ConsumerError::Unreadable);
             };
-            match delivered(connection, next).await {
+            match handle_delivery(connection, next).await {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
-                Delivered::Stuck => {
+                Delivered::FlowControlDenied => {
                     // Flow control is now off, so the second read can't get stuck in the same way.
                     return Box::pin(read_with_consumer(connection, target, policy, max_entries, max_bytes))
                         .await;
                 }
                 // An entry was lost, or the rest of the snapshot was deleted before it was sent.
-                Delivered::Entry { .. } | Delivered::Alive(_) => return Err(ConsumerError::Unreadable),
+                Delivered::Entry { .. } | Delivered::Heartbeat(_) => return Err(ConsumerError::Unreadable),
                 Delivered::Other => {}
             }
         };
@@ -452,10 +462,10 @@ enum Delivered {
         sequence: u64,
         entry: StreamEntry,
     },
-    /// A heartbeat, with the sequence number of the last delivery.
-    Alive(u64),
+    /// With the sequence number of the last delivery.
+    Heartbeat(u64),
     /// The broker waits for a reply that this account may not send. The next consumer has no flow control.
-    Stuck,
+    FlowControlDenied,
     Other,
 }
 
@@ -490,7 +500,7 @@ impl From<ConsumerCreateStrictErrorKind> for ConsumerError {
 }
 
 /// Tells what a message in a consumer's inbox is, and answers it if it is a request for flow control.
-async fn delivered(connection: &BrokerConnection, message: Message) -> Delivered {
+async fn handle_delivery(connection: &BrokerConnection, message: Message) -> Delivered {
     let message = jetstream::Message { message, context: connection.jetstream().clone() };
     let numbers = message.info().ok().and_then(|info| {
         let time = u64::try_from(info.published.unix_timestamp_nanos()).ok()?;
@@ -501,8 +511,8 @@ async fn delivered(connection: &BrokerConnection, message: Message) -> Delivered
 
     if message.status.is_some_and(|status| status.as_u16() == CONTROL_STATUS) {
         let stalled = headers.get("Nats-Consumer-Stalled").map(|subject| subject.as_str().into());
-        if stalled.is_some() && connection.gives_up_pacing() {
-            return Delivered::Stuck;
+        if stalled.is_some() && connection.disable_flow_control_if_refused() {
+            return Delivered::FlowControlDenied;
         }
 
         if let Some(subject) = message.reply.or(stalled) {
@@ -512,7 +522,7 @@ async fn delivered(connection: &BrokerConnection, message: Message) -> Delivered
         }
 
         let sequence = headers.get("Nats-Last-Consumer").and_then(|value| value.as_str().parse().ok());
-        return sequence.map_or(Delivered::Other, Delivered::Alive);
+        return sequence.map_or(Delivered::Other, Delivered::Heartbeat);
     }
 
     let Some((revision, sequence, time)) = numbers else {

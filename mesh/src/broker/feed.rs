@@ -67,9 +67,7 @@ impl MachineFeed {
         tokio::join!(watch_stream(connection.clone(), target, sender), self.receive(events));
     }
 
-    /// Keeps `entries` up to date. `Begun` announces a snapshot with so many entries, and `Lost` says that
-    /// some may have been missed. A `Misdirected` entry is a response of the broker that has landed in a
-    /// bucket. It means nothing, but counts towards the snapshot.
+    /// Keeps `entries` up to date. A misdirected entry means nothing, but counts towards the snapshot.
     async fn receive(&self, mut events: mpsc::Receiver<StreamEvent>) {
         let mut snapshot: Option<FeedSnapshot> = None;
         let mut position = 0;
@@ -89,7 +87,7 @@ impl MachineFeed {
                     let is_repeated = entry.revision <= position;
                     position = position.max(entry.revision);
 
-                    let subject = if is_repeated { None } else { restore(entry) };
+                    let subject = if is_repeated { None } else { restore_origin(entry) };
                     if let Some(snapshot) = &mut snapshot {
                         snapshot.left -= 1;
                         if let Some(subject) = subject {
@@ -154,7 +152,7 @@ pub(super) fn source_revision(entry: &StreamEntry) -> Option<u64> {
 }
 
 /// Gives an entry the subject and the revision that it has in its bucket. Returns the subject.
-fn restore(entry: &mut StreamEntry) -> Option<String> {
+fn restore_origin(entry: &mut StreamEntry) -> Option<String> {
     entry.revision = source_revision(entry)?;
 
     // The subject is `mesh-machines.NODE.BUCKET.REST`.

@@ -54,8 +54,8 @@ enum RenewError {
 pub(crate) struct Membership {
     node: String,
     servers: String,
-    /// The latest JWT. The credentials file is read-only.
-    file: PathBuf,
+    /// The credentials file is read-only, so a renewed JWT is saved here.
+    jwt_file: PathBuf,
     credentials: watch::Sender<Credentials>,
     /// The controller's keys in the settings.
     pins: Vec<PublicNkey>,
@@ -101,7 +101,7 @@ fn saved_jwt(file: &Path, credentials: &Credentials) -> Option<String> {
 }
 
 impl Membership {
-    /// Checks the keys that a machine has learned. Without them, it would trust a retired key again.
+    /// Fails if the learned keys can't be read, because the machine would then trust a retired key again.
     pub(crate) fn check_pins(state: &Path) -> std::io::Result<()> {
         let fix = "restore the file from a backup, or delete it and join this machine to the mesh again";
         format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), fix)
@@ -146,7 +146,7 @@ impl Membership {
         let membership = Arc::new(Self {
             node,
             servers,
-            file,
+            jwt_file: file,
             credentials,
             pins: pins.to_vec(),
             provider: watch::Sender::new(None),
@@ -161,7 +161,11 @@ impl Membership {
     }
 
     pub(crate) async fn wait_for_provider_role(&self) {
-        let _ = self.credentials.subscribe().wait_for(|credentials| claims(credentials).has_provider()).await;
+        let _ = self
+            .credentials
+            .subscribe()
+            .wait_for(|credentials| claims(credentials).has_provider_role())
+            .await;
     }
 
     /// Renews the JWT after half of its lifetime, when the broker refuses it, and when a provider is
@@ -176,17 +180,17 @@ impl Membership {
         let mut refusals = connection.refused.clone();
 
         loop {
-            // While all is well, sleep until the renewal is due, or until a provider or a refusal appears.
-            // Otherwise look again soon.
-            let is_well = attempts == 0 && refusals.borrow_and_update().is_none();
-            let pause = if is_well { due.saturating_duration_since(Instant::now()) } else { CHECK_EVERY };
+            // While the JWT is accepted, sleep until the renewal is due, or until a provider or a refusal
+            // appears. Otherwise look again soon.
+            let is_healthy = attempts == 0 && refusals.borrow_and_update().is_none();
+            let pause = if is_healthy { due.saturating_duration_since(Instant::now()) } else { CHECK_EVERY };
             tokio::select! {
                 _ = timeout(pause, provider.changed()) => {}
-                Ok(()) = refusals.changed(), if is_well => continue,
+                Ok(()) = refusals.changed(), if is_healthy => continue,
             }
 
             let is_refused = !connection.is_connected() && connection.has_refused(RefusalKind::Credentials);
-            let needs_provider_role = provider.borrow().is_some() && !current.has_provider();
+            let needs_provider_role = provider.borrow().is_some() && !current.has_provider_role();
             if !is_refused && !needs_provider_role && Instant::now() < due {
                 attempts = 0;
                 continue;
@@ -217,7 +221,7 @@ impl Membership {
     }
 
     /// Trusts the controller's new key, if a trusted one has signed it.
-    fn learn(
+    fn adopt_successor_key(
         &self,
         connection: &BrokerConnection,
         succession: &KeySuccession,
@@ -229,7 +233,7 @@ impl Membership {
         };
 
         let learned = LearnedPins { configured: self.pins.clone(), pins, join_jwt: succession.login.clone() };
-        let file = self.file.with_file_name(PINS);
+        let file = self.jwt_file.with_file_name(PINS);
         let text = encode(&format::Versioned { format: format::CURRENT, content: &learned });
         durable::replace(&file, &text).map_err(|source| RenewError::Write { file, source })?;
 
@@ -244,19 +248,20 @@ impl Membership {
     async fn renew(&self, connection: &BrokerConnection) -> Result<UserClaims, RenewError> {
         let mut credentials = self.credentials.borrow().clone();
         let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
-        let usable = if connection.is_connected() {
+        let renewal_connection = if connection.is_connected() {
             connection.clone()
         } else {
             let shared = credentials.join_jwt.as_deref().unwrap_or_default();
             connect_to_join(&self.servers, shared, credentials.broker_ca.as_ref()).await?
         };
 
-        let reply: JoinReply = request(&usable, key::RENEW, &asked).await.map_err(RenewError::NoService)?;
+        let reply: JoinReply =
+            request(&renewal_connection, key::RENEW, &asked).await.map_err(RenewError::NoService)?;
         let JoinReply::Logins { client, engine, succession } = reply else {
             return Err(RenewError::Removed);
         };
         if let Some(succession) = succession {
-            self.learn(connection, &succession, &mut credentials)?;
+            self.adopt_successor_key(connection, &succession, &mut credentials)?;
         }
 
         // The reply has the JWTs of both programs. If neither is for our key, the name now belongs to another
@@ -265,8 +270,8 @@ impl Membership {
             [client, engine].into_iter().find(|jwt| UserClaims::read(jwt).sub == credentials.public_key());
         let jwt = jwt.ok_or(RenewError::Removed)?;
 
-        if let Err(error) = durable::replace(&self.file, jwt.as_bytes()) {
-            tracing::warn!(component = "join", file = %self.file.display(), %error, "could not save the \
+        if let Err(error) = durable::replace(&self.jwt_file, jwt.as_bytes()) {
+            tracing::warn!(component = "join", file = %self.jwt_file.display(), %error, "could not save the \
                 renewed broker credentials");
         }
 

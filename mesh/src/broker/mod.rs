@@ -61,17 +61,16 @@ use self::refusal::{Refusal, RefusalKind};
 /// Timeout of a request to JetStream.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a connection attempt.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// A broker that needs longer for a request is busy, or has stood still.
-const PROMPT: Duration = Duration::from_secs(1);
-/// Timeout of the request that finds that out.
-const PROBE_LIMIT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A broker that needs longer for a request is busy, or was frozen.
+const SLOW_REPLY: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval of pings. A connection is closed if it doesn't respond for twice this long.
 const PING_EVERY: Duration = Duration::from_secs(5);
-/// The same for a machine that has joined a single broker. It has no other to turn to, and thousands of new
-/// credentials would only make a late broker later.
-const SINGLE_PING_EVERY: Duration = Duration::from_secs(20);
-const SINGLE_CONNECT_LIMIT: Duration = Duration::from_secs(20);
+/// A machine that has joined a single broker has no other to turn to, and thousands of reconnects would only
+/// make a slow broker slower.
+const SINGLE_BROKER_PING_EVERY: Duration = Duration::from_secs(20);
+const SINGLE_BROKER_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Messages that may wait in a subscription. Flow control lets the broker send 32 MB at a time.
 const MAX_WAITING: usize = 256 * 1024;
@@ -114,9 +113,9 @@ pub struct BrokerConnection {
     /// The credentials are a JWT, so the mesh has its own broker.
     has_jwt: bool,
     /// The JWT was made by an earlier release, and may not reply to flow control.
-    is_unpaced: Arc<AtomicBool>,
-    /// The last version of a broker that was logged as too old.
-    old_broker: Arc<Mutex<String>>,
+    is_flow_control_off: Arc<AtomicBool>,
+    /// So that each version that is too old is logged once.
+    logged_version_error: Arc<Mutex<String>>,
     /// Extends timeouts while the brokers are slow.
     timeout_extension: Arc<timeout_extension::TimeoutExtension>,
     /// Whether streams can be read through `serve`, which saves the broker a consumer.
@@ -268,8 +267,8 @@ impl BrokerConnection {
             pins: Arc::default(),
             certificates,
             has_jwt,
-            is_unpaced: Arc::default(),
-            old_broker: Arc::default(),
+            is_flow_control_off: Arc::default(),
+            logged_version_error: Arc::default(),
             timeout_extension,
             relay,
         })
@@ -280,9 +279,9 @@ impl BrokerConnection {
         self.pins.lock().clone().unwrap_or_else(|| configured.to_vec())
     }
 
-    /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token,
-    /// and so denies every machine that has joined its files. Below 2.10, it can't tell a consumer that
-    /// exists from a new one.
+    /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token, so
+    /// machines that have joined can't read their entries. Below 2.10, it can't tell a consumer that exists from
+    /// a new one.
     pub(crate) fn too_old(&self) -> Option<String> {
         let (minor, mesh) = if self.has_jwt { (11, "a mesh with its own broker") } else { (10, "a mesh") };
         if !self.is_connected() || self.client.is_server_compatible(2, minor, 0) {
@@ -293,11 +292,10 @@ impl BrokerConnection {
         Some(format!("the broker is nats-server {version}, but {mesh} needs 2.{minor} or later"))
     }
 
-    /// Logs once for each version that is too old.
-    fn report_old_broker(&self) {
+    fn log_old_broker_once(&self) {
         let Some(error) = self.too_old() else { return };
 
-        let last_logged = std::mem::replace(&mut *self.old_broker.lock(), error.clone());
+        let last_logged = std::mem::replace(&mut *self.logged_version_error.lock(), error.clone());
         if last_logged != error {
             tracing::error!(
                 component = "client",
@@ -309,23 +307,23 @@ impl BrokerConnection {
     }
 
     /// Whether a consumer gets flow control. A single machine's part of a bucket is too small to need it.
-    fn paces(&self, target: &StreamFilter) -> bool {
+    fn uses_flow_control(&self, target: &StreamFilter) -> bool {
         let is_large = match self.account {
             // Operators' commands and `serve` read the entries of all machines.
             Account::Controller | Account::Service | Account::State => true,
             _ => target.filter == key::kv_subject(key::ASSIGNMENTS, ">"),
         };
-        is_large && !self.is_unpaced.load(Ordering::Relaxed)
+        is_large && !self.is_flow_control_off.load(Ordering::Relaxed)
     }
 
     /// Turns flow control off if the broker has refused a reply to it, and returns true then.
-    fn gives_up_pacing(&self) -> bool {
+    fn disable_flow_control_if_refused(&self) -> bool {
         if !self.has_refused(RefusalKind::FlowControl) {
             return false;
         }
 
-        let was_unpaced = self.is_unpaced.swap(true, Ordering::Relaxed);
-        if !was_unpaced {
+        let was_flow_control_off = self.is_flow_control_off.swap(true, Ordering::Relaxed);
+        if !was_flow_control_off {
             tracing::warn!(
                 component = "client",
                 "reading from the broker without flow control, because this account lacks the permission: run \
@@ -335,17 +333,17 @@ impl BrokerConnection {
         true
     }
 
-    /// Whether the broker answers an empty request at once. If not, silence doesn't mean that something was
-    /// lost.
-    async fn is_prompt(&self, subject: String) -> bool {
+    /// Returns true if the broker answers an empty request at once. If not, silence doesn't mean that something
+    /// was lost.
+    async fn probe_responsiveness(&self, subject: String) -> bool {
         let began = tokio::time::Instant::now();
         // Any reply will do, also that nobody listens.
         let _ =
-            self.client.send_request(subject, async_nats::Request::new().timeout(Some(PROBE_LIMIT))).await;
+            self.client.send_request(subject, async_nats::Request::new().timeout(Some(PROBE_TIMEOUT))).await;
         if self.feed.is_some() {
             self.timeout_extension.note(began.elapsed());
         }
-        began.elapsed() < PROMPT
+        began.elapsed() < SLOW_REPLY
     }
 
     /// The async-nats client, for publishing and requests.
@@ -470,8 +468,8 @@ fn options(
         .name(format!("quartermaster {}", account.name()))
         .custom_inbox_prefix(account.inbox_prefix())
         .subscription_capacity(MAX_WAITING)
-        .connection_timeout(if has_single_broker { SINGLE_CONNECT_LIMIT } else { CONNECT_LIMIT })
-        .ping_interval(if has_single_broker { SINGLE_PING_EVERY } else { PING_EVERY })
+        .connection_timeout(if has_single_broker { SINGLE_BROKER_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+        .ping_interval(if has_single_broker { SINGLE_BROKER_PING_EVERY } else { PING_EVERY })
         .reconnect_delay_callback(move |tries| reconnects.lock().delay(tries, std::time::Instant::now()))
         .event_callback(move |event| {
             state.update(&name, &event);

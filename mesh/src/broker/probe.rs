@@ -29,7 +29,7 @@ const MAX_GREETING: u64 = 64 * 1024;
 /// How long a result is used again.
 const MAX_AGE: Duration = Duration::from_mins(1);
 /// A certificate is reported this many seconds before it expires.
-const NOTICE_SECONDS: i64 = 90 * 86_400;
+const EXPIRY_WARNING_SECONDS: i64 = 90 * 86_400;
 
 /// The part of a broker's first line that is about TLS.
 #[derive(Default, Deserialize)]
@@ -63,13 +63,13 @@ pub(crate) async fn offers_tls(servers: &str) -> bool {
 }
 
 #[derive(Debug, Clone)]
-struct CertificateEnd {
+struct CertificateExpiry {
     broker: String,
     /// In Unix seconds.
     expires: i64,
 }
 
-async fn certificate_end(address: ServerAddr, config: Arc<ClientConfig>) -> io::Result<CertificateEnd> {
+async fn certificate_expiry(address: ServerAddr, config: Arc<ClientConfig>) -> io::Result<CertificateExpiry> {
     let (stream, _) = greet(&address).await?;
     let name = ServerName::try_from(address.host().to_owned()).map_err(io::Error::other)?;
 
@@ -85,7 +85,7 @@ async fn certificate_end(address: ServerAddr, config: Arc<ClientConfig>) -> io::
             _ => return Err(error),
         },
     };
-    Ok(CertificateEnd { broker: format!("{}:{}", address.host(), address.port()), expires })
+    Ok(CertificateExpiry { broker: format!("{}:{}", address.host(), address.port()), expires })
 }
 
 /// Observes the certificates that the mesh's CA has issued.
@@ -94,7 +94,7 @@ pub(crate) struct CertificateProbe {
     servers: String,
     config: Arc<ClientConfig>,
     /// When the brokers were last asked, and their certificates.
-    last: Mutex<Option<(Instant, Vec<CertificateEnd>)>>,
+    last: Mutex<Option<(Instant, Vec<CertificateExpiry>)>>,
 }
 
 impl CertificateProbe {
@@ -104,11 +104,12 @@ impl CertificateProbe {
 
     /// Describes the certificate that expires first, if it is time to renew it.
     pub(crate) async fn problem(&self, now: i64) -> Option<String> {
-        let ends = self.ends().await;
-        let CertificateEnd { broker, expires } = ends.into_iter().min_by_key(|end| end.expires)?;
+        let expiries = self.expiries().await;
+        let CertificateExpiry { broker, expires } =
+            expiries.into_iter().min_by_key(|expiry| expiry.expires)?;
 
         let verb = if expires < now { "expired" } else { "expires" };
-        (expires.saturating_sub(now) < NOTICE_SECONDS).then(|| {
+        (expires.saturating_sub(now) < EXPIRY_WARNING_SECONDS).then(|| {
             format!(
                 "the certificate of the broker {broker} {verb} at {}; renew it, and reload the brokers with the \
                  new files",
@@ -117,15 +118,15 @@ impl CertificateProbe {
         })
     }
 
-    async fn ends(&self) -> Vec<CertificateEnd> {
+    async fn expiries(&self) -> Vec<CertificateExpiry> {
         let recent = self.last.lock().clone().filter(|(at, _)| at.elapsed() < MAX_AGE);
-        if let Some((_, ends)) = recent {
-            return ends;
+        if let Some((_, expiries)) = recent {
+            return expiries;
         }
 
-        let ends =
-            ask_each(&self.servers, |address| certificate_end(address, Arc::clone(&self.config))).await;
-        *self.last.lock() = Some((Instant::now(), ends.clone()));
-        ends
+        let expiries =
+            ask_each(&self.servers, |address| certificate_expiry(address, Arc::clone(&self.config))).await;
+        *self.last.lock() = Some((Instant::now(), expiries.clone()));
+        expiries
     }
 }

@@ -9,12 +9,13 @@ use quartermaster_common::backoff::Backoff;
 use super::timeout_extension::TimeoutExtension;
 
 /// A broker that is down refuses at once, which costs it nothing.
-const USUAL: Backoff = Backoff { first: Duration::from_millis(50), cap: Duration::from_secs(2) };
+const NORMAL_BACKOFF: Backoff = Backoff { first: Duration::from_millis(50), cap: Duration::from_secs(2) };
 /// An attempt that fails after this long may have met a broker with more new connections than it can
 /// authenticate.
 const SLOW_ATTEMPT: Duration = Duration::from_secs(2);
-/// Machines then stay away for longer. The mesh's services, such as the vault, don't, so they get in first.
-const OVERLOADED: Backoff = Backoff { first: Duration::from_secs(4), cap: Duration::from_secs(48) };
+/// After a slow attempt, machines wait longer. The mesh's services, such as the vault, don't, so they connect
+/// first.
+const OVERLOAD_BACKOFF: Backoff = Backoff { first: Duration::from_secs(4), cap: Duration::from_secs(48) };
 
 pub(super) struct Reconnects {
     /// Extends the timeouts of requests while the brokers are slow. Only a machine that has joined the mesh
@@ -35,7 +36,7 @@ impl Reconnects {
         let Some(began) = self.last_began.replace(now) else { return Duration::ZERO };
         let took = now.saturating_duration_since(began);
 
-        let mut delay = USUAL.delay(tries.try_into().unwrap_or(u32::MAX));
+        let mut delay = NORMAL_BACKOFF.delay(tries.try_into().unwrap_or(u32::MAX));
         if tries <= 1 {
             // A connection was just lost, so `took` is its lifetime and says nothing about the broker's load.
             self.slow_attempts = 0;
@@ -43,7 +44,7 @@ impl Reconnects {
             && took >= SLOW_ATTEMPT
         {
             timeout_extension.note(took);
-            delay = OVERLOADED.delay(self.slow_attempts);
+            delay = OVERLOAD_BACKOFF.delay(self.slow_attempts);
             self.slow_attempts = self.slow_attempts.saturating_add(1);
         }
 

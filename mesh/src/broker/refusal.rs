@@ -29,15 +29,15 @@ pub(super) enum RefusalKind {
 impl Refusal {
     pub(super) fn of(event: &Event) -> Option<Self> {
         let (kind, text) = match event {
-            Event::ServerError(error) => (of_broker(error), error.to_string()),
-            Event::ClientError(error) => (of_attempt(error), error.to_string()),
+            Event::ServerError(error) => (kind_of_server_error(error), error.to_string()),
+            Event::ClientError(error) => (kind_of_connect_error(error), error.to_string()),
             _ => return None,
         };
         Some(Self { kind, text: escape_bounded(text.trim_start_matches("nats: "), MAX_TEXT) })
     }
 }
 
-fn of_broker(error: &ServerError) -> RefusalKind {
+fn kind_of_server_error(error: &ServerError) -> RefusalKind {
     let line = match error {
         ServerError::AuthorizationViolation => return RefusalKind::Credentials,
         ServerError::SlowConsumer(_) => return RefusalKind::Other,
@@ -58,7 +58,7 @@ fn of_broker(error: &ServerError) -> RefusalKind {
 }
 
 /// The library passes the kind of a failed connection attempt as its text.
-fn of_attempt(error: &ClientError) -> RefusalKind {
+fn kind_of_connect_error(error: &ClientError) -> RefusalKind {
     let login = ClientError::Other(ConnectErrorKind::AuthorizationViolation.to_string());
     if *error == login { RefusalKind::Credentials } else { RefusalKind::Other }
 }
@@ -79,7 +79,7 @@ mod tests {
                 RefusalKind::Other,
             ),
         ] {
-            assert_eq!(of_broker(&ServerError::Other(line.to_owned())), kind, "{line}");
+            assert_eq!(kind_of_server_error(&ServerError::Other(line.to_owned())), kind, "{line}");
         }
     }
 }

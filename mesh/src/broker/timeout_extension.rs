@@ -9,10 +9,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A request that takes longer shows that the brokers are busy.
-const SLOW: Duration = Duration::from_secs(2);
+const SLOW_REQUEST: Duration = Duration::from_secs(2);
 const MAX_EXTRA: Duration = Duration::from_mins(1);
-/// How long a slow request is remembered.
-const MEMORY: Duration = Duration::from_mins(3);
+const EXTENSION_LIFETIME: Duration = Duration::from_mins(3);
 
 /// The time to add to timeouts, and when it was set.
 #[derive(Debug, Default)]
@@ -21,14 +20,14 @@ pub(super) struct TimeoutExtension(Mutex<Option<(Duration, Instant)>>);
 impl TimeoutExtension {
     pub(super) fn extra(&self) -> Duration {
         match *self.0.lock() {
-            Some((extra, since)) if since.elapsed() < MEMORY => extra,
+            Some((extra, since)) if since.elapsed() < EXTENSION_LIFETIME => extra,
             _ => Duration::ZERO,
         }
     }
 
     /// Records how long a request took until its reply or its timeout.
     pub(super) fn note(&self, took: Duration) {
-        if took > SLOW {
+        if took > SLOW_REQUEST {
             let extra = (2 * took).min(MAX_EXTRA).max(self.extra());
             *self.0.lock() = Some((extra, Instant::now()));
         }
@@ -46,7 +45,7 @@ mod tests {
             timeout_extension.note(Duration::from_secs(took));
             assert_eq!(timeout_extension.extra().as_secs(), extra);
         }
-        tokio::time::advance(MEMORY).await;
+        tokio::time::advance(EXTENSION_LIFETIME).await;
         assert_eq!(timeout_extension.extra(), Duration::ZERO);
     }
 }

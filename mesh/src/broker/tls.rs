@@ -1,7 +1,7 @@
 //! The CA that `init` has created for a mesh's brokers.
 //!
 //! It travels with the credentials and settings of each program. A connection that has it requires TLS and
-//! trusts no other CA, and nothing else trusts this one.
+//! trusts no other CA, and no other connection trusts this CA.
 
 use std::fmt;
 use std::str::FromStr;

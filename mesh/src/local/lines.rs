@@ -19,8 +19,8 @@ pub(crate) struct LineReader<R> {
     from: R,
     limit: usize,
     chunk: Vec<u8>,
-    /// Part of `chunk` that has not been consumed yet.
-    left: std::ops::Range<usize>,
+    /// A range of `chunk`.
+    unread: std::ops::Range<usize>,
     /// The start of the next line.
     line: Vec<u8>,
 }
@@ -31,22 +31,22 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
     }
 
     fn with_chunks(from: R, limit: usize, chunk: usize) -> Self {
-        Self { from, limit, chunk: vec![0; chunk], left: 0..0, line: Vec::new() }
+        Self { from, limit, chunk: vec![0; chunk], unread: 0..0, line: Vec::new() }
     }
 
     /// Returns the next line without its line feed, or `None` at the end of the stream. An incomplete last
     /// line is dropped. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
         loop {
-            if self.left.is_empty() {
+            if self.unread.is_empty() {
                 let read = self.from.read(&mut self.chunk).await?;
                 if read == 0 {
                     return Ok(None);
                 }
-                self.left = 0..read;
+                self.unread = 0..read;
             }
 
-            let part = self.chunk.get(self.left.clone()).unwrap_or_default();
+            let part = self.chunk.get(self.unread.clone()).unwrap_or_default();
             let end = part.iter().position(|byte| *byte == b'\n');
             let taken = part.get(..end.unwrap_or(part.len())).unwrap_or_default();
             let length = self.line.len() + taken.len();
@@ -55,11 +55,11 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
             }
 
             self.line.extend_from_slice(taken);
-            self.left.start += taken.len();
+            self.unread.start += taken.len();
 
             if end.is_some() {
                 // Skip the line feed.
-                self.left.start += 1;
+                self.unread.start += 1;
                 return Ok(Some(std::mem::take(&mut self.line)));
             }
         }

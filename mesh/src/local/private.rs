@@ -12,7 +12,7 @@ const PRIVATE: u32 = 0o600;
 /// the ACL; only the service user can access the directory.
 const SYSTEMD_CREDENTIAL: u32 = 0o440;
 
-/// Writes a file of the user. One that exists keeps its mode, and also its content if the disk is full.
+/// An existing file keeps its mode, and also its content if the disk is full.
 pub(crate) fn write_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // The path is resolved so that a symbolic link stays, and its target is replaced.
     let Ok(existing) = fs::canonicalize(path) else { return fs::write(path, bytes) };
@@ -25,10 +25,10 @@ pub(crate) fn write_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// credential of this service.
 pub(crate) fn is_private(path: &Path, mode: u32) -> bool {
     let credentials_directory = std::env::var_os("CREDENTIALS_DIRECTORY");
-    is_private_among(path, mode, credentials_directory.as_deref().map(Path::new))
+    is_private_with_credentials_in(path, mode, credentials_directory.as_deref().map(Path::new))
 }
 
-fn is_private_among(path: &Path, mode: u32, credentials_directory: Option<&Path>) -> bool {
+fn is_private_with_credentials_in(path: &Path, mode: u32, credentials_directory: Option<&Path>) -> bool {
     let is_owner_only = mode & !PRIVATE == 0;
     let is_credential = path.parent().is_some_and(|directory| Some(directory) == credentials_directory);
     is_owner_only || (is_credential && mode == SYSTEMD_CREDENTIAL)
@@ -50,9 +50,13 @@ mod tests {
             (0o444, false, false),
             (0o700, false, false),
         ] {
-            assert_eq!(is_private_among(key, mode, None), everywhere, "{mode:o}");
-            assert_eq!(is_private_among(Path::new("/etc/vault.key"), mode, handed), everywhere, "{mode:o}");
-            assert_eq!(is_private_among(key, mode, handed), among_credentials, "{mode:o}");
+            assert_eq!(is_private_with_credentials_in(key, mode, None), everywhere, "{mode:o}");
+            assert_eq!(
+                is_private_with_credentials_in(Path::new("/etc/vault.key"), mode, handed),
+                everywhere,
+                "{mode:o}"
+            );
+            assert_eq!(is_private_with_credentials_in(key, mode, handed), among_credentials, "{mode:o}");
         }
     }
 }

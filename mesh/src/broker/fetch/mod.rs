@@ -51,31 +51,31 @@ type SharedArchive = Arc<Mutex<Weak<Templates>>>;
 pub struct TemplateStore {
     fetcher: Fetcher,
     cache: Option<Cache>,
-    kept: Mutex<HashMap<Digest, SharedArchive>>,
+    in_memory: Mutex<HashMap<Digest, SharedArchive>>,
 }
 
 impl TemplateStore {
     /// Without a cache, archives are fetched again after every start.
     pub fn new(fetcher: Fetcher, cache: Option<Cache>) -> Self {
-        Self { fetcher, cache, kept: Mutex::default() }
+        Self { fetcher, cache, in_memory: Mutex::default() }
     }
 
     /// Tries once to load an archive. Concurrent calls for the same archive share one fetch.
     pub async fn get(&self, plan: &TemplatesPlan) -> Result<Arc<Templates>, Unavailable> {
         let shared = self.shared_archive(plan.digest).await;
-        let mut kept = shared.lock().await;
-        if let Some(templates) = kept.upgrade() {
+        let mut archive = shared.lock().await;
+        if let Some(templates) = archive.upgrade() {
             return Ok(templates);
         }
 
         let templates = self.obtain(plan).await?;
-        *kept = Arc::downgrade(&templates);
+        *archive = Arc::downgrade(&templates);
         Ok(templates)
     }
 
     /// Returns the place of an archive in memory, and drops those that are no longer needed.
     async fn shared_archive(&self, digest: Digest) -> SharedArchive {
-        let mut all = self.kept.lock().await;
+        let mut all = self.in_memory.lock().await;
         all.retain(|_, shared| {
             let is_requested = Arc::strong_count(shared) > 1;
             is_requested || shared.try_lock().is_ok_and(|templates| templates.strong_count() > 0)
@@ -119,7 +119,7 @@ impl TemplateStore {
     /// Adds an archive that is kept as long as the caller holds it.
     #[cfg(test)]
     pub async fn insert(&self, digest: Digest, templates: &Arc<Templates>) {
-        self.kept.lock().await.insert(digest, Arc::new(Mutex::new(Arc::downgrade(templates))));
+        self.in_memory.lock().await.insert(digest, Arc::new(Mutex::new(Arc::downgrade(templates))));
     }
 }
 
@@ -164,7 +164,7 @@ const ABSENT: FetchError = FetchError::Waiting(MissingReason::Absent);
 pub struct Fetcher {
     connection: Option<BrokerConnection>,
     /// Created when it is first needed, because it loads all root certificates.
-    web: LazyLock<Option<Client>>,
+    http_client: LazyLock<Option<Client>>,
     /// Ensures that only one object is read at a time. The broker allows an account one consumer for that,
     /// which a second read would take over.
     object: Mutex<()>,
@@ -176,7 +176,7 @@ impl Fetcher {
         // This fails if another part of the process has already installed a provider, which does no harm.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
-        let web = || {
+        let http_client = || {
             let redirects = redirect::Policy::limited(MAX_REDIRECTS);
             Client::builder()
                 .https_only(true)
@@ -186,7 +186,7 @@ impl Fetcher {
                 .build()
                 .or_log("create the HTTP client")
         };
-        Self { connection, web: LazyLock::new(web), object: Mutex::default() }
+        Self { connection, http_client: LazyLock::new(http_client), object: Mutex::default() }
     }
 
     pub async fn fetch(&self, reference: &Reference) -> Result<Vec<u8>, FetchError> {
@@ -208,10 +208,10 @@ impl Fetcher {
     }
 
     async fn fetch_https(&self, address: &str) -> Result<Vec<u8>, FetchError> {
-        let silent = |error: reqwest::Error| no_answer(&error.without_url());
-        let Some(web) = &*self.web else { return Err(NO_ANSWER) };
+        let request_failed = |error: reqwest::Error| no_answer(&error.without_url());
+        let Some(http_client) = &*self.http_client else { return Err(NO_ANSWER) };
 
-        let mut answer = web.get(address).send().await.map_err(silent)?;
+        let mut answer = http_client.get(address).send().await.map_err(request_failed)?;
         match answer.status() {
             StatusCode::OK => {}
             StatusCode::NOT_FOUND | StatusCode::GONE => return Err(ABSENT),
@@ -219,7 +219,7 @@ impl Fetcher {
         }
 
         let mut bytes = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(silent)? {
+        while let Some(chunk) = answer.chunk().await.map_err(request_failed)? {
             if bytes.len() + chunk.len() > MAX_FETCHED {
                 return Err(FetchError::TooLong);
             }
@@ -280,9 +280,10 @@ async fn fetch_object(
     let stream = format!("OBJ_{bucket}");
     let target = |filter: String| StreamFilter { stream: stream.clone(), filter, is_bucket: false };
 
-    let about = target(format!("$O.{bucket}.M.{}", URL_SAFE.encode(name)));
-    let found =
-        read_all(connection, &about, DeliverPolicy::LastPerSubject, 1, MAX_INFO).await.map_err(waiting)?;
+    let info_filter = target(format!("$O.{bucket}.M.{}", URL_SAFE.encode(name)));
+    let found = read_all(connection, &info_filter, DeliverPolicy::LastPerSubject, 1, MAX_INFO)
+        .await
+        .map_err(waiting)?;
     let info = found.into_iter().next().and_then(|entry| entry.body).ok_or(ABSENT)?;
     let info: StoredObject =
         serde_json::from_slice(&info).or_log("read the metadata of a template archive").ok_or(NO_ANSWER)?;
@@ -313,7 +314,7 @@ async fn fetch_object(
 }
 
 /// How long an archive is kept that is no longer named in any plan.
-const KEPT: Duration = Duration::from_hours(24);
+const UNUSED_ARCHIVE_LIFETIME: Duration = Duration::from_hours(24);
 
 /// An operation on the cache failed.
 #[derive(Debug, thiserror::Error)]
@@ -393,7 +394,7 @@ fn touch(path: &Path) {
 
 fn is_old(path: &Path) -> bool {
     let modified = fs::symlink_metadata(path).and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > KEPT))
+    modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > UNUSED_ARCHIVE_LIFETIME))
 }
 
 #[cfg(test)]

@@ -37,16 +37,16 @@ const POLL_REGISTRY_EVERY: Duration = Duration::from_mins(2);
 const FIRST_CLUSTER_POLL: Duration = Duration::from_secs(3);
 /// Known entries that a read after a notice includes. The change may have replaced some of them.
 const OVERLAP: usize = 4;
-/// After the time of this many polls, one includes known entries too, whatever `serve` says. For the others,
-/// the broker needs only its index.
+/// After the time of this many polls, one includes known entries too, whatever `serve` says. The other polls are
+/// cheaper, because the broker answers them from its index.
 const POLLS_PER_OVERLAP: u32 = 10;
 /// Known entries that such a poll includes.
 const POLL_OVERLAP: usize = 1;
 /// The entries of a change come in a burst, for which one read is enough.
-const GATHER: Duration = Duration::from_millis(5);
+const BURST_WAIT: Duration = Duration::from_millis(5);
 /// How often a read is repeated whose answer is older than expected.
 const STALE_RETRIES: u32 = 5;
-/// How often a machine with too many entries looks whether they have become fewer.
+/// How often a machine with too many entries for one answer tries `serve` again.
 const RETRY_LARGE: Duration = Duration::from_mins(10);
 
 /// Sends the same events as a consumer, until the receiver is dropped.
@@ -80,7 +80,7 @@ async fn wait_until_ready(connection: &BrokerConnection) {
     let mut connects = connection.connects();
     while !is_ready(connection) {
         // With a connection, only the broker's version is missing, which takes a moment.
-        let pause = if connection.is_connected() { GATHER } else { Duration::from_secs(1) };
+        let pause = if connection.is_connected() { BURST_WAIT } else { Duration::from_secs(1) };
         let _ = timeout(pause, connects.changed()).await;
     }
 }
@@ -125,7 +125,7 @@ impl Follower<'_> {
     async fn wait_for_relay(&self, mut error: RelayError) {
         loop {
             let pause = if error == RelayError::TooLarge { RETRY_LARGE } else { POLL_EVERY };
-            sleep(spread(pause)).await;
+            sleep(jittered(pause)).await;
 
             match read(self.connection, &self.request).await {
                 Ok(_) => return,
@@ -143,11 +143,11 @@ impl Follower<'_> {
 
         let is_cluster = self.connection.client().server_info().cluster.is_some();
         let mut pause = if is_cluster { FIRST_CLUSTER_POLL } else { POLL_EVERY };
-        let mut overlap_at = Instant::now() + spread(self.poll_interval() * POLLS_PER_OVERLAP);
-        let mut unconfirmed = is_cluster.then(|| self.cursor.position());
+        let mut overlap_at = Instant::now() + jittered(self.poll_interval() * POLLS_PER_OVERLAP);
+        let mut unconfirmed_position = is_cluster.then(|| self.cursor.position());
 
         loop {
-            let poll_at = overlap_at.min(Instant::now() + spread(pause));
+            let poll_at = overlap_at.min(Instant::now() + jittered(pause));
             match self.wait(&mut hints, poll_at).await? {
                 Wake::Notice(announced) => {
                     self.catch_up(OVERLAP, announced).await?;
@@ -164,7 +164,7 @@ impl Follower<'_> {
 
                     pause = self.poll_interval();
                     if overlaps {
-                        overlap_at = Instant::now() + spread(pause * POLLS_PER_OVERLAP);
+                        overlap_at = Instant::now() + jittered(pause * POLLS_PER_OVERLAP);
                     }
                 }
             }
@@ -172,7 +172,7 @@ impl Follower<'_> {
             // A snapshot from a replica that was behind looks like a restored bucket, until the next
             // snapshot. So another is sent if the first read after it has moved the cursor.
             let position = self.cursor.position();
-            let snapshot_position = unconfirmed.take();
+            let snapshot_position = unconfirmed_position.take();
             if snapshot_position.is_some_and(|first| first != position) {
                 let everything = self.read_from(0, position).await?;
                 self.send_snapshot(everything).await;
@@ -200,7 +200,7 @@ impl Follower<'_> {
             let place = EntryPlace::read(notice.headers.as_ref()?)?;
             (!self.cursor.has(&place)).then_some(place.sequence)
         };
-        let is_at_end = |hint: &Message| {
+        let says_nothing_new = |hint: &Message| {
             decode::<StreamEnds>(&hint.payload).is_ok_and(|ends| ends.of(&self.target.stream) == self.read_to)
         };
 
@@ -210,12 +210,12 @@ impl Follower<'_> {
             if let Some(sequence) = unknown(&hint) {
                 break sequence;
             }
-            if hint.headers.is_none() && is_at_end(&hint) {
+            if hint.headers.is_none() && says_nothing_new(&hint) {
                 return Ok(Wake::NothingNew);
             }
         };
 
-        sleep(GATHER).await;
+        sleep(BURST_WAIT).await;
         while let Some(Some(hint)) = hints.next().now_or_never() {
             highest = highest.max(unknown(&hint).unwrap_or_default());
         }
@@ -257,11 +257,11 @@ impl Follower<'_> {
     async fn read_from(&self, from: u64, expected: u64) -> Result<RelayedAnswer, RelayError> {
         let request = ReadRequest { from, ..self.request.clone() };
         let mut best = read(self.connection, &request).await?;
-        for failed in 0..STALE_RETRIES {
+        for retry in 0..STALE_RETRIES {
             if best.up_to >= expected {
                 break;
             }
-            sleep(RetryDelays::STALE.delay(failed)).await;
+            sleep(RetryDelays::STALE.delay(retry)).await;
             let answer = read(self.connection, &request).await?;
             if answer.up_to >= best.up_to {
                 best = answer;
@@ -287,6 +287,6 @@ impl Follower<'_> {
 }
 
 /// Shortens an interval at random, so that machines that started together don't ask together.
-fn spread(interval: Duration) -> Duration {
+fn jittered(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.8..1.0))
 }

@@ -171,7 +171,6 @@ async fn ask(connection: &BrokerConnection, request: &ReadRequest) -> Result<Rel
         inboxes.push_front(send(connection, request).await.ok_or(RelayError::Interrupted)?);
         unanswered += 1;
 
-        // `timeout_extension` adds time while the brokers are slow.
         let limit = RetryDelays::RELAY.delay(attempt) + connection.timeout_extension.extra() / 8;
         while let Ok(part) = timeout(limit, poll_fn(|context| next_part(&mut inboxes, context))).await {
             match part.ok_or(RelayError::Interrupted)? {
@@ -197,7 +196,7 @@ async fn ask(connection: &BrokerConnection, request: &ReadRequest) -> Result<Rel
 
         // Silence doesn't count if the broker is slow to answer even an empty request. Giving up would make
         // each machine create a consumer, and slow it down further.
-        if unanswered == 0 || !connection.is_prompt(PROBE.to_owned()).await {
+        if unanswered == 0 || !connection.probe_responsiveness(PROBE.to_owned()).await {
             unanswered = 0;
             silent_since = Instant::now();
         }

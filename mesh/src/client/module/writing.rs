@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_minute_ends_on_whole_seconds_that_modules_share_and_late_ends_are_skipped() {
-        // The periodic writes are calculated from this.
+        // Time of the first request, offset, current time and expected next write, in milliseconds.
         let cases = [
             (5_400, 0, 5_400, 65_000),
             (5_400, 300, 5_400, 65_000),
