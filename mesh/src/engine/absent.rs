@@ -11,7 +11,7 @@ use super::database::{FileEntry, FileRecord, FileState, Original};
 use super::disk::DirectoryCache;
 use super::job::{Job, JobResult};
 use super::plan::DeclaredFile;
-use super::program::reload_for;
+use super::program::daemon_reload_for;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -34,18 +34,18 @@ impl FileWriter {
         } else {
             let links = existing.as_ref().map_or(1, |existing| existing.links);
             let found =
-                existing.map(|existing| self.store.read_any(existing, job.path.name())).transpose()?;
-            self.first_absence(module, &job, found.as_ref(), links)?
+                existing.map(|existing| self.store.read_or_copy(existing, job.path.name())).transpose()?;
+            self.new_absent_entry(module, &job, found.as_ref(), links)?
         };
 
         record_on_change(&mut entry.history, file, request);
         entry.history.validate.clone_from(&file.validate);
         job.planned.clone_from(&file.on_change);
-        Ok(deletion(job, entry, exists))
+        Ok(deletion_job(job, entry, exists))
     }
 
     /// The entry of a path that becomes absent. It saves the file that was `found` there.
-    fn first_absence(
+    fn new_absent_entry(
         &self,
         module: &str,
         job: &Job,
@@ -59,11 +59,12 @@ impl FileWriter {
         if history.original == Original::Intact {
             history.original = match (found, &job.leftover_original) {
                 (Some(found), _) => self.store.original(&job.path, record, found, links)?,
-                (None, Some(kept)) => kept.original.clone(),
+                (None, Some(leftover)) => leftover.original.clone(),
                 (None, None) => Original::Absent,
             };
         }
-        let displaced = previous.zip(found).map(|(entry, found)| self.store.displace(entry.clone(), found));
+        let displaced =
+            previous.zip(found).map(|(entry, found)| self.store.save_with_entry(entry.clone(), found));
         history.displaced = displaced.transpose()?.map(Box::new);
         history.secrets.clear();
 
@@ -81,11 +82,11 @@ impl FileWriter {
 }
 
 /// Makes the job delete its file, if that `exists`, and gives the path this entry.
-pub(super) fn deletion(mut job: Job, entry: FileEntry, exists: bool) -> Job {
+pub(super) fn deletion_job(mut job: Job, entry: FileEntry, exists: bool) -> Job {
     job.action = if exists { Action::Removed } else { Action::Unchanged };
     if exists {
         job.notifications =
-            entry.history.on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
+            entry.history.on_change.iter().cloned().chain(daemon_reload_for(job.path.as_str())).collect();
     }
     job.validate.clone_from(&entry.history.validate);
     job.next = Some(entry);

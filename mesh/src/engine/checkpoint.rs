@@ -16,13 +16,13 @@ use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::rollout::TextId;
 
-use super::absent::deletion;
+use super::absent::deletion_job;
 use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
-use super::directory::{adjustment, attributes_on_disk};
+use super::directory::{attributes_on_disk, directory_job};
 use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Change, FileChange, Job, JobResult};
 use super::plan::EnginePlans;
-use super::program::reload_for;
+use super::program::daemon_reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 
 /// A checkpoint outlives this many revisions. One isn't enough: operators can replace the new revision while
@@ -32,16 +32,15 @@ const MAX_LATER: usize = 16;
 const MAX_CHECKPOINTS: usize = 2 * (MAX_LATER + 1);
 
 impl FileWriter {
-    /// Notes the revision that a module has now. Each checkpoint lists the revisions since its own in
-    /// `later`, and is *current* while there are none.
-    pub(super) fn enter(
+    /// Notes the revision that a module has now.
+    pub(super) fn note_current_revision(
         &mut self,
         module: &str,
         revision: RevisionId,
         inputs: Option<RevisionId>,
     ) -> Result<(), DatabaseError> {
-        let mut all = self.database().checkpoints(module).to_vec();
-        for checkpoint in &mut all {
+        let mut checkpoints = self.database().checkpoints(module).to_vec();
+        for checkpoint in &mut checkpoints {
             if checkpoint.revision == revision || Some(checkpoint.revision) == inputs {
                 checkpoint.later.clear();
             } else if checkpoint.later.last() != Some(&revision) {
@@ -49,8 +48,8 @@ impl FileWriter {
             }
         }
 
-        all.retain(|checkpoint| checkpoint.later.len() <= MAX_LATER);
-        self.store.set_checkpoints(module, all)
+        checkpoints.retain(|checkpoint| checkpoint.later.len() <= MAX_LATER);
+        self.store.set_checkpoints(module, checkpoints)
     }
 
     /// Makes the present files those that a rollback to this revision brings back.
@@ -59,31 +58,32 @@ impl FileWriter {
         module: &str,
         revision: RevisionId,
     ) -> Result<(), DatabaseError> {
-        let mut all = self.database().checkpoints(module).to_vec();
-        all.retain(|checkpoint| checkpoint.revision != revision);
-        all.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });
-        all.drain(..all.len().saturating_sub(MAX_CHECKPOINTS));
-        self.store.set_checkpoints(module, all)
+        let mut checkpoints = self.database().checkpoints(module).to_vec();
+        checkpoints.retain(|checkpoint| checkpoint.revision != revision);
+        checkpoints.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });
+        checkpoints.drain(..checkpoints.len().saturating_sub(MAX_CHECKPOINTS));
+        self.store.set_checkpoints(module, checkpoints)
     }
 
-    /// Inputs that were refused long ago have come back as a new change, so their old files must not.
+    /// Call this when inputs that were refused earlier return as a new change. Their old files must not return
+    /// with them.
     pub(super) fn drop_past_checkpoint(
         &mut self,
         module: &str,
         inputs: RevisionId,
     ) -> Result<(), DatabaseError> {
-        let mut all = self.database().checkpoints(module).to_vec();
-        all.retain(|checkpoint| checkpoint.revision != inputs || checkpoint.is_current());
-        self.store.set_checkpoints(module, all)
+        let mut checkpoints = self.database().checkpoints(module).to_vec();
+        checkpoints.retain(|checkpoint| checkpoint.revision != inputs || checkpoint.is_current());
+        self.store.set_checkpoints(module, checkpoints)
     }
 
     /// The current revision was written with this plan, so neither needs a checkpoint.
     pub(super) fn end_checkpoint(&mut self, module: &str, plan: TextId) -> Result<(), DatabaseError> {
         // A plan that was blocked before any value was read has a checkpoint without values.
         let whole_plan = RevisionId { plan, values: None };
-        let mut all = self.database().checkpoints(module).to_vec();
-        all.retain(|checkpoint| !checkpoint.is_current() && checkpoint.revision != whole_plan);
-        self.store.set_checkpoints(module, all)
+        let mut checkpoints = self.database().checkpoints(module).to_vec();
+        checkpoints.retain(|checkpoint| !checkpoint.is_current() && checkpoint.revision != whole_plan);
+        self.store.set_checkpoints(module, checkpoints)
     }
 
     /// Forgets the checkpoints of modules that have left the machine.
@@ -99,39 +99,38 @@ impl FileWriter {
     /// Adds the files that are about to change to the checkpoints of earlier revisions.
     pub(super) fn extend_checkpoints(&mut self, change: &Change) -> Result<(), DatabaseError> {
         let module = &change.module;
-        let mut all = self.database().checkpoints(module).to_vec();
-        for checkpoint in all.iter_mut().filter(|checkpoint| !checkpoint.is_current()) {
+        let mut checkpoints = self.database().checkpoints(module).to_vec();
+        for checkpoint in checkpoints.iter_mut().filter(|checkpoint| !checkpoint.is_current()) {
             for job in change.jobs().filter(|job| job.changes_file() || job.previous != job.next) {
-                let known = checkpoint.files.remove(job.path.as_str());
+                let already_saved = checkpoint.files.remove(job.path.as_str());
                 // A file that can't be saved doesn't stop this change. A rollback reports the failure.
-                let earlier = self.earlier_file(module, job, known).unwrap_or_else(EarlierFile::Lost);
+                let earlier = self.earlier_file(module, job, already_saved).unwrap_or_else(EarlierFile::Lost);
                 checkpoint.files.insert(job.path.to_string(), earlier);
             }
         }
-        self.store.set_checkpoints(module, all)
+        self.store.set_checkpoints(module, checkpoints)
     }
 
-    /// What a checkpoint must have of a file before `job` changes it. `known` is what it already has.
+    /// What a checkpoint must have of a file before `job` changes it.
     fn earlier_file(
         &self,
         module: &str,
         job: &Job,
-        known: Option<EarlierFile>,
+        already_saved: Option<EarlierFile>,
     ) -> Result<EarlierFile, FileFailure> {
-        if let Some(mut known) = known {
+        if let Some(mut already_saved) = already_saved {
             // The saved content stays. The hashes follow the engine's writes until somebody else edits the
             // file.
-            if let EarlierFile::Saved { unedited, .. } = &mut known {
-                let found = if job.needs_room { None } else { self.read_file(&job.path)? };
+            if let EarlierFile::Saved { unedited, .. } = &mut already_saved {
+                let found = if job.is_blocked_by_old_files { None } else { self.read_file(&job.path)? };
                 let sha256 = found.as_ref().map_or_default(FileState::sha256);
                 if unedited.contains(&sha256) {
                     *unedited = hashes_around(job, sha256);
                 }
             }
-            return Ok(known);
+            return Ok(already_saved);
         }
 
-        // `Foreign` means that the module had no file here, so a rollback removes what it writes.
         let own = job.previous.as_ref().filter(|entry| entry.record.module == module);
         let Some(entry) = own else { return Ok(EarlierFile::Foreign) };
         if !entry.record.write.has_content() {
@@ -139,9 +138,9 @@ impl FileWriter {
         }
         let Some(found) = self.read_file(&job.path)? else { return Ok(EarlierFile::Foreign) };
 
-        let mut file = Box::new(self.store.displace(entry.clone(), &found)?);
-        // `displace` encrypts the file and packs it with its entry. It leaves out the state that the entry
-        // has saved itself, but a rollback must bring back the whole entry.
+        let mut file = Box::new(self.store.save_with_entry(entry.clone(), &found)?);
+        // `save_with_entry` leaves out the entry's displaced state, but a rollback must bring back the whole
+        // entry.
         file.entry.history.displaced.clone_from(&entry.history.displaced);
         Ok(EarlierFile::Saved { file, unedited: hashes_around(job, found.sha256()) })
     }
@@ -149,7 +148,7 @@ impl FileWriter {
     pub(super) fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
         let Some(directory) = OpenDirectory::open(path)? else { return Ok(None) };
         let existing = ExistingFile::open(&directory, path.name())?;
-        existing.map(|file| self.store.read_any(file, path.name())).transpose()
+        existing.map(|file| self.store.read_or_copy(file, path.name())).transpose()
     }
 
     /// Plans the return of the files in the current revision's checkpoint. One that can't return is reported,
@@ -157,15 +156,16 @@ impl FileWriter {
     pub(super) fn plan_checkpoint(&self, request: &ModuleRequest) -> Change {
         let mut change = Change::new(&request.plan.module);
         let files = self.files_to_restore(&change.module);
-        let stop_for = |(path, earlier): &(_, _)| self.stop_for(&request.plans, path, earlier);
-        let stops: BTreeSet<_> = files.iter().filter_map(stop_for).collect();
+        let stop_action = |(path, earlier): &(_, _)| self.stop_action_for(&request.plans, path, earlier);
+        let stops: BTreeSet<_> = files.iter().filter_map(stop_action).collect();
 
-        let (foreign, own): (Vec<_>, Vec<_>) =
+        let (new_paths, own): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
-        let foreign: Vec<_> = foreign.into_iter().map(|(path, _)| path).collect();
-        let mut removals = self.plan_removals(&mut change.directories, request, &foreign);
+        let new_paths: Vec<_> = new_paths.into_iter().map(|(path, _)| path).collect();
+        let mut removals = self.plan_removals(&mut change.directories, request, &new_paths);
         let with_content = own.iter().filter(|(_, earlier)| !matches!(earlier, EarlierFile::Empty(_)));
-        let freed = self.make_room(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
+        let freed =
+            self.mark_obstacles(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
 
         for (path, earlier) in own {
             let job = match earlier {
@@ -203,8 +203,13 @@ impl FileWriter {
     }
 
     /// The action that stops the file's systemd unit, if it has only run since the checkpoint and no other
-    /// module starts it. `was_stopped` means that it wasn't running before the file's action started it.
-    fn stop_for(&self, plans: &EnginePlans, path: &FilePath, earlier: &EarlierFile) -> Option<OnChange> {
+    /// module starts it.
+    fn stop_action_for(
+        &self,
+        plans: &EnginePlans,
+        path: &FilePath,
+        earlier: &EarlierFile,
+    ) -> Option<OnChange> {
         let entry = self.database().entry(path)?;
         let unit = entry.history.on_change.as_ref()?.started_unit()?;
 
@@ -213,9 +218,9 @@ impl FileWriter {
             EarlierFile::Empty(earlier) => earlier.history.on_change != entry.history.on_change,
             EarlierFile::Foreign | EarlierFile::Lost(_) => true,
         };
-        let others = plans.iter().filter(|other| other.module != entry.record.module);
+        let other_plans = plans.iter().filter(|other| other.module != entry.record.module);
         let is_needed =
-            others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
+            other_plans.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
         (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))
     }
 
@@ -226,9 +231,9 @@ impl FileWriter {
 
         if entry.record.write == WriteMode::Directory {
             let found = attributes_on_disk(&job)?;
-            return Ok(adjustment(job, entry, found));
+            return Ok(directory_job(job, entry, found));
         }
-        Ok(deletion(job, entry, self.read_file(path)?.is_some()))
+        Ok(deletion_job(job, entry, self.read_file(path)?.is_some()))
     }
 
     /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else
@@ -238,14 +243,14 @@ impl FileWriter {
         path: &FilePath,
         saved: &DisplacedFile,
         unedited: &[String],
-        needs_room: bool,
+        is_blocked_by_old_files: bool,
     ) -> JobResult {
         self.roots.admit(path)?;
-        let (entry, file) = self.store.recall(saved)?;
-        let found = if needs_room { None } else { self.read_file(path)? };
+        let (entry, file) = self.store.load_with_entry(saved)?;
+        let found = if is_blocked_by_old_files { None } else { self.read_file(path)? };
 
         let mut job = Job::new(self.database(), path.clone());
-        job.needs_room = needs_room;
+        job.is_blocked_by_old_files = is_blocked_by_old_files;
         job.validate.clone_from(&entry.history.validate);
         job.next = Some(entry.clone());
         if found.as_ref() == Some(&file) {
@@ -273,7 +278,7 @@ impl FileWriter {
         // The programs of both the present and the restored plan must learn of the change.
         let entries = job.previous.iter().chain([&entry]);
         let actions = entries.filter_map(|entry| entry.history.on_change.clone());
-        job.notifications = actions.chain(reload_for(path.as_str())).collect();
+        job.notifications = actions.chain(daemon_reload_for(path.as_str())).collect();
         job.action = Action::Written;
         job.sha256 = file.sha256();
 

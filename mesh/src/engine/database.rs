@@ -35,7 +35,7 @@ pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, U
 use self::changes::{CHANGES, write_change};
 use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
-use self::taken::{TAKEN, TakenKey};
+use self::taken::{DatabaseKey, TAKEN};
 use self::units::{UNITS, write_units};
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::engine::plan::DeclaredAttributes;
@@ -123,7 +123,7 @@ pub(crate) enum DatabaseChange {
     Directory {
         path: FilePath,
         /// False if the directory was removed.
-        is_ours: bool,
+        is_created: bool,
     },
     Pending(PendingAction),
     /// Completes this action, and older ones of the same module and program.
@@ -188,10 +188,10 @@ impl EngineDatabase {
             DatabaseChange::File { path, record: None } => {
                 self.files.remove(&path);
             }
-            DatabaseChange::Directory { path, is_ours: true } => {
+            DatabaseChange::Directory { path, is_created: true } => {
                 self.directories.insert(path);
             }
-            DatabaseChange::Directory { path, is_ours: false } => {
+            DatabaseChange::Directory { path, is_created: false } => {
                 self.directories.remove(&path);
             }
             DatabaseChange::Pending(PendingAction { module, action, number }) => {
@@ -221,7 +221,7 @@ impl EngineDatabase {
     }
 
     /// True if the directory is declared, or a recorded file is below it, even if its record can't be read.
-    pub(crate) fn is_used(&self, directory: &FilePath) -> bool {
+    pub(crate) fn is_directory_in_use(&self, directory: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
         self.file(directory).is_some_and(|record| record.write == WriteMode::Directory)
             || self.files.keys().any(|path| path.is_below(directory.as_str()))
@@ -436,7 +436,7 @@ impl DatabaseStore {
         let mut directories = transaction.open_table(DIRECTORIES)?;
         let mut pending = transaction.open_table(PENDING)?;
         let mut taken = transaction.open_table(TAKEN)?;
-        let mut key = TakenKey::beside(&self.path);
+        let mut key = DatabaseKey::beside(&self.path);
 
         for change in changes {
             match change {
@@ -452,10 +452,10 @@ impl DatabaseStore {
                     files.remove(path.as_str())?;
                     taken.remove(path.as_str())?;
                 }
-                DatabaseChange::Directory { path, is_ours: true } => {
+                DatabaseChange::Directory { path, is_created: true } => {
                     directories.insert(path.as_str(), ())?;
                 }
-                DatabaseChange::Directory { path, is_ours: false } => {
+                DatabaseChange::Directory { path, is_created: false } => {
                     directories.remove(path.as_str())?;
                 }
                 DatabaseChange::Pending(PendingAction { module, action, number }) => {
@@ -511,7 +511,7 @@ fn read(handle: &Database, file: &Path) -> Result<EngineDatabase, DatabaseError>
 impl EngineDatabase {
     fn read_files(&mut self, transaction: &ReadTransaction, file: &Path) -> Result<(), DatabaseError> {
         let taken = transaction.open_table(TAKEN)?;
-        let mut key = TakenKey::beside(file);
+        let mut key = DatabaseKey::beside(file);
 
         for row in transaction.open_table(FILES)?.iter()? {
             let (path, text) = row?;
@@ -545,7 +545,7 @@ impl EngineDatabase {
         for row in transaction.open_table(DIRECTORIES)?.iter()? {
             let (key, _) = row?;
             match file_path(key.value()) {
-                Ok(path) => self.apply(DatabaseChange::Directory { path, is_ours: true }),
+                Ok(path) => self.apply(DatabaseChange::Directory { path, is_created: true }),
                 Err(why) => self.unreadable.push(UnreadableRow {
                     table: "folders",
                     key: key.value().to_owned(),

@@ -47,7 +47,7 @@ impl FileWriter {
             ..FileRecord::default()
         };
         job.planned.clone_from(&file.on_change);
-        Ok(adjustment(job, FileEntry { record, history }, found))
+        Ok(directory_job(job, FileEntry { record, history }, found))
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) fn attributes_on_disk(job: &Job) -> Result<Option<FileAttributes>, Fi
 }
 
 /// Makes the job give a directory, which has the attributes `found`, this entry and its attributes.
-pub(super) fn adjustment(mut job: Job, entry: FileEntry, found: Option<FileAttributes>) -> Job {
+pub(super) fn directory_job(mut job: Job, entry: FileEntry, found: Option<FileAttributes>) -> Job {
     let wanted = entry.record.attributes;
     job.action = Action::Unchanged;
     if found != Some(wanted) {

@@ -62,10 +62,9 @@ pub(super) struct Job {
     pub sha256: String,
     /// What becomes of a file that no module declares any more. Writes don't use it.
     pub removal: RemovalOutcome,
-    /// For an old file: the new path for which it has to go first.
-    pub makes_room_for: Option<FilePath>,
-    /// For a new file: its path is only free when such old files have gone.
-    pub needs_room: bool,
+    /// For an old file: the new path that can only be written once this file is gone.
+    pub blocked_new_path: Option<FilePath>,
+    pub is_blocked_by_old_files: bool,
     /// What the file becomes, until it is staged.
     pub content: Option<FileState>,
     /// For a declared directory that changes: the attributes that it gets.
@@ -107,7 +106,7 @@ impl FileChange {
     }
 
     /// Whether the file leaves its module, or is deleted because it must be absent.
-    pub(super) fn takes_away(&self) -> bool {
+    pub(super) fn is_removal_or_deletion(&self) -> bool {
         self.job
             .as_ref()
             .is_ok_and(|job| job.changes_content() && (self.is_removal || job.action == Action::Removed))
@@ -131,23 +130,23 @@ impl Job {
     /// A job that changes nothing.
     pub(super) fn new(database: &EngineDatabase, path: FilePath) -> Self {
         let previous = database.entry(&path);
-        let kept = database.leftover_original(&path).cloned();
+        let leftover_original = database.leftover_original(&path).cloned();
 
         Self {
             path,
             action: Action::Kept,
             next: previous.clone(),
             previous,
-            next_leftover_original: kept.clone(),
-            leftover_original: kept,
+            next_leftover_original: leftover_original.clone(),
+            leftover_original,
             validate: Vec::new(),
             notifications: Vec::new(),
             planned: None,
             note: None,
             sha256: String::new(),
             removal: RemovalOutcome::Absent,
-            makes_room_for: None,
-            needs_room: false,
+            blocked_new_path: None,
+            is_blocked_by_old_files: false,
             content: None,
             directory_attributes: None,
             directory: None,
@@ -168,7 +167,7 @@ impl Job {
 
     /// Directories that were created for this file.
     pub(crate) fn new_directories(&self) -> impl Iterator<Item = FilePath> {
-        let made = self.directory.iter().flat_map(|directory| &directory.made);
+        let made = self.directory.iter().flat_map(|directory| &directory.created_directories);
         made.filter_map(|made| FilePath::parse(made).ok())
     }
 
@@ -185,7 +184,7 @@ impl Job {
             None => directories.open_or_make(&self.path, FileAttributes::of_new_directory())?,
         };
 
-        self.unsynced = Some(store.stage_any(&directory, &self.path, &file)?);
+        self.unsynced = Some(store.stage_file(&directory, &self.path, &file)?);
         self.directory = Some(directory);
         Ok(())
     }

@@ -32,14 +32,13 @@ pub(super) enum Disposal {
 struct HeldFile<'a> {
     path: &'a FilePath,
     entry: FileEntry,
-    /// The machine had a file there before the module.
-    has_replaced: bool,
+    existed_before_module: bool,
 }
 
 impl ModuleRequest {
     pub(super) fn disposal(&self, path: &FilePath) -> Disposal {
         let module = &self.plan.module;
-        if self.kind == RequestKind::Checkpoint || self.plans.undoes(module, path) {
+        if self.kind == RequestKind::Checkpoint || self.plans.is_path_rolled_back(module, path) {
             return Disposal::Restore;
         }
         if self.plans.is_kept_by_operator(module, path) {
@@ -55,8 +54,8 @@ impl ModuleRequest {
 }
 
 impl FileEntry {
-    /// Whether a file with this SHA-256 has nothing that others have written.
-    pub(super) fn is_all_ours(&self, sha256: Option<&str>) -> bool {
+    /// `sha256` is that of the file on disk.
+    pub(super) fn has_no_foreign_content(&self, sha256: Option<&str>) -> bool {
         match self.record.write {
             WriteMode::Owned => true,
             WriteMode::Seed => sha256 == Some(self.record.sha256.as_str()),
@@ -70,9 +69,9 @@ impl FileEntry {
     pub(super) fn has_replaced_file(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
         matches!(self.history.original, Original::Saved(_) | Original::Unknown)
             && match directories.fingerprint(path) {
-                Ok(found) => found.is_some_and(|found| self.is_all_ours(Some(&found.sha256))),
+                Ok(found) => found.is_some_and(|found| self.has_no_foreign_content(Some(&found.sha256))),
                 // A file that can't be read may still be there.
-                Err(_) => self.is_all_ours(None),
+                Err(_) => self.has_no_foreign_content(None),
             }
     }
 }
@@ -80,37 +79,38 @@ impl FileEntry {
 impl FileWriter {
     /// The failures for those of the leaving `paths` that are held. There are none if the engine has created all
     /// the files that would be deleted.
-    pub(super) fn held(
+    pub(super) fn held_file_failures(
         &self,
         directories: &mut DirectoryCache,
         request: &ModuleRequest,
         paths: &[FilePath],
     ) -> Vec<FileChange> {
         let undecided = |path: &&FilePath| {
-            request.disposal(path) == Disposal::Delete && self.predecessor(&request.plans, path).is_none()
+            request.disposal(path) == Disposal::Delete
+                && self.state_before_move(&request.plans, path).is_none()
         };
 
         let mut held = Vec::new();
         for path in paths.iter().filter(undecided) {
             let Some(entry) = self.database().entry(path) else { continue };
-            let has_replaced = entry.has_replaced_file(directories, path);
+            let existed_before_module = entry.has_replaced_file(directories, path);
             let is_shared = matches!(entry.record.write, WriteMode::Seed | WriteMode::Managed(_));
-            if has_replaced || !is_shared {
-                held.push(HeldFile { path, entry, has_replaced });
+            if existed_before_module || !is_shared {
+                held.push(HeldFile { path, entry, existed_before_module });
             }
         }
-        if !held.iter().any(|file| file.has_replaced) {
+        if !held.iter().any(|file| file.existed_before_module) {
             return Vec::new();
         }
 
         // If the list has to be cut, it loses the files that matter least.
-        held.sort_by_key(|file| (!file.has_replaced, !file.entry.record.is_private));
+        held.sort_by_key(|file| (!file.existed_before_module, !file.entry.record.is_private));
         let failure = FileFailure::new(FileCode::Other, reason(&request.plans, &held));
         let change = |file: &HeldFile<'_>| FileChange {
             path: file.path.to_string(),
             job: Err(failure.clone()),
             is_removal: true,
-            is_optional: request.is_forced,
+            is_optional: request.overrides_validation,
         };
         held.iter().map(change).collect()
     }
@@ -125,8 +125,8 @@ fn reason(plans: &EnginePlans, held: &[HeldFile<'_>]) -> String {
         length += file.len() + 2;
         length <= MAX_LIST
     });
-    let (named, others) = files.split_at(fitting.count().max(1).min(files.len()));
-    let more = match others.len() {
+    let (named, omitted) = files.split_at(fitting.count().max(1).min(files.len()));
+    let more = match omitted.len() {
         0 => String::new(),
         count => format!(", and {count} more that `engine status` lists"),
     };
@@ -142,7 +142,7 @@ impl HeldFile<'_> {
     fn describe(&self, plans: &EnginePlans) -> String {
         let FileEntry { record, history } = &self.entry;
 
-        let mut notes = Vec::from_iter(self.has_replaced.then(|| "existed before".to_owned()));
+        let mut notes = Vec::from_iter(self.existed_before_module.then(|| "existed before".to_owned()));
         if !history.secrets.is_empty() {
             notes.push(format!("contains {}", history.secrets.join(" and ")));
         } else if record.is_private {

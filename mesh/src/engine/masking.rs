@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use quartermaster_kit::text::escape_bounded;
 
 /// A word that has this many consecutive bytes in common with a file may be a part of a secret.
-const OVERLAP: usize = 6;
+const MIN_COMMON_BYTES: usize = 6;
 /// A run of letters and digits between punctuation is only masked if it has at least this length.
 const SHORTEST_RUN: usize = 3;
 /// Longest output in a report, in characters. Its middle is left out.
@@ -21,41 +21,43 @@ const DELIMITERS: &[u8] = b"\"'`=:;,<>()[]{}@/.";
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct PrivateText {
     pub content: Vec<u8>,
-    /// It belongs to the command's module. Short words of other modules would mostly match by chance.
-    pub is_own: bool,
+    /// Short words of other modules than the command's would mostly match by chance.
+    pub is_of_same_module: bool,
 }
 
-/// The parts by which a text is recognized: every window of [`OVERLAP`] bytes, and optionally its words and
+/// The parts by which a text is recognized: every window of [`MIN_COMMON_BYTES`] bytes, and optionally its words and
 /// its runs of letters and digits, which also catch shorter secrets.
-fn pieces(text: &[u8], with_short_words: bool) -> impl Iterator<Item = &[u8]> {
+fn search_tokens(text: &[u8], with_short_words: bool) -> impl Iterator<Item = &[u8]> {
     let short = if with_short_words { text } else { &[] };
     let words = short.split(|byte| byte.is_ascii_whitespace() || DELIMITERS.contains(byte));
     let runs = short.split(|byte| !byte.is_ascii_alphanumeric()).filter(|run| run.len() >= SHORTEST_RUN);
 
-    text.windows(OVERLAP).chain(runs).chain(words).filter(|piece| !piece.is_empty())
+    text.windows(MIN_COMMON_BYTES).chain(runs).chain(words).filter(|token| !token.is_empty())
 }
 
 /// Whether a word is only one of these paths, perhaps with quotes, line and column.
-fn is_place(word: &[u8], paths: &[String]) -> bool {
+fn is_path_with_position(word: &[u8], paths: &[String]) -> bool {
     let word = std::str::from_utf8(word).unwrap_or_default().trim_matches(['"', '\'', ':', ',']);
     let is_position = |rest: &str| {
         let mut numbers = rest.split(':');
-        let is_number = |text: &str| text.len() < OVERLAP && text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_number =
+            |text: &str| text.len() < MIN_COMMON_BYTES && text.bytes().all(|byte| byte.is_ascii_digit());
         numbers.next() == Some("") && numbers.all(is_number)
     };
 
     paths.iter().filter_map(|path| word.strip_prefix(path.as_str())).any(is_position)
 }
 
-/// For each piece of the output, whether one of the private texts has it too.
-fn match_pieces<'a>(output: &'a [u8], private: &[PrivateText]) -> HashMap<&'a [u8], bool> {
+/// For each token of the output, whether one of the private texts has it too.
+fn find_private_tokens<'a>(output: &'a [u8], private: &[PrivateText]) -> HashMap<&'a [u8], bool> {
     // The output is short and the files may be long, so the output is indexed.
-    let mut is_private: HashMap<&[u8], bool> = pieces(output, true).map(|piece| (piece, false)).collect();
+    let mut is_private: HashMap<&[u8], bool> =
+        search_tokens(output, true).map(|token| (token, false)).collect();
     for text in private {
         // A file of one word is probably the secret itself, so it counts even if it is short.
         let is_single_word = !text.content.trim_ascii().iter().any(u8::is_ascii_whitespace);
-        for piece in pieces(&text.content, text.is_own || is_single_word) {
-            if let Some(found) = is_private.get_mut(piece) {
+        for token in search_tokens(&text.content, text.is_of_same_module || is_single_word) {
+            if let Some(found) = is_private.get_mut(token) {
                 *found = true;
             }
         }
@@ -65,10 +67,10 @@ fn match_pieces<'a>(output: &'a [u8], private: &[PrivateText]) -> HashMap<&'a [u
 
 /// Returns the output on one line, with possible secrets masked. `paths` are known to be public.
 pub(super) fn masked(output: &[u8], private: &[PrivateText], paths: &[String]) -> String {
-    let is_private = match_pieces(output, private);
+    let is_private = find_private_tokens(output, private);
     let shown = |word: &[u8]| {
-        let may_be_secret = pieces(word, true).any(|piece| is_private.get(piece) == Some(&true));
-        if may_be_secret && !is_place(word, paths) {
+        let may_be_secret = search_tokens(word, true).any(|token| is_private.get(token) == Some(&true));
+        if may_be_secret && !is_path_with_position(word, paths) {
             return MASK.to_owned();
         }
         escape_bounded(&String::from_utf8_lossy(word), MAX_SHOWN)
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn words_of_private_files_are_hidden() {
-        for (file, is_own, output, expected) in [
+        for (file, is_of_same_module, output, expected) in [
             ("pw = s3cr3t!x", true, "bad value \"s3cr3t!x\"\nnear it", "bad value *** near it"),
             ("pw = hunter2hunter3", true, "cut at nter2hu...", "cut at ***"),
             ("pin=42;", true, "/etc/a:42:7: wrong '42'.", "/etc/a:42:7: wrong ***"),
@@ -109,7 +111,7 @@ mod tests {
             ("k9\n", false, "got k9", "got ***"),
             ("", true, "red \u{1b}[31m", "red \\u{1b}[31m"),
         ] {
-            let private = PrivateText { content: file.as_bytes().to_vec(), is_own };
+            let private = PrivateText { content: file.as_bytes().to_vec(), is_of_same_module };
             assert_eq!(masked(output.as_bytes(), &[private], &["/etc/a".to_owned()]), expected);
         }
     }

@@ -18,7 +18,7 @@ fn is_in_the_way(old: &FilePath, new: &FilePath) -> bool {
 
 impl FileWriter {
     /// Marks the removals that make room for one of the new paths. Returns the paths that are free then.
-    pub(super) fn make_room(
+    pub(super) fn mark_obstacles(
         &self,
         removals: &mut [FileChange],
         new_paths: &[&FilePath],
@@ -29,7 +29,7 @@ impl FileWriter {
             let vanishes = matches!(job.removal, RemovalOutcome::Removed | RemovalOutcome::Absent);
             let blocked = new_paths.iter().copied().find(|new| is_in_the_way(&job.path, new));
             if vanishes && blocked.is_some() {
-                job.makes_room_for = blocked.cloned();
+                job.blocked_new_path = blocked.cloned();
                 obstacles.push(job.path.clone());
             }
         }
@@ -37,14 +37,14 @@ impl FileWriter {
         let is_freed = |new: &&FilePath| {
             let is_directory_now = obstacles.iter().any(|old| old.is_below(new.as_str()));
             obstacles.iter().any(|old| new.is_below(old.as_str()))
-                || (is_directory_now && self.goes_with(new, &obstacles))
+                || (is_directory_now && self.has_only_these_files(new, &obstacles))
         };
         new_paths.iter().copied().filter(is_freed).cloned().collect()
     }
 
     /// Whether the engine has created a directory, and it has nothing but these files and other such
     /// directories.
-    fn goes_with(&self, directory: &FilePath, files: &[FilePath]) -> bool {
+    fn has_only_these_files(&self, directory: &FilePath, files: &[FilePath]) -> bool {
         if !self.database().directories().any(|own| own == directory) {
             return false;
         }
@@ -52,7 +52,7 @@ impl FileWriter {
 
         entries.all(|entry| {
             let path = entry.ok().and_then(|entry| FilePath::parse(entry.path().to_str()?).ok());
-            path.is_some_and(|path| files.contains(&path) || self.goes_with(&path, files))
+            path.is_some_and(|path| files.contains(&path) || self.has_only_these_files(&path, files))
         })
     }
 }

@@ -11,7 +11,7 @@ use super::database::{FileEntry, FileHistory, Original};
 use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Job, JobResult};
 use super::plan::EnginePlans;
-use super::program::reload_for;
+use super::program::daemon_reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 
@@ -29,7 +29,7 @@ pub(super) fn leftover_original(FileEntry { record, history }: &FileEntry) -> Op
 
 impl FileWriter {
     /// The module that has deleted this file, if an operator has asked for its originals since.
-    pub(super) fn owes_original(&self, plans: &EnginePlans, path: &FilePath) -> Option<&String> {
+    pub(super) fn module_awaiting_original(&self, plans: &EnginePlans, path: &FilePath) -> Option<&String> {
         let module = self.database().leftover_original(path)?.left_by.as_ref()?;
 
         let is_asked = plans.cause(module) == ChangeCause::Restore && !plans.exists(module);
@@ -38,7 +38,7 @@ impl FileWriter {
     }
 
     /// Makes the job put the kept original back. It never replaces a file.
-    pub(super) fn plan_return(&self, mut job: Job) -> JobResult {
+    pub(super) fn plan_restore_original(&self, mut job: Job) -> JobResult {
         let Some(FileHistory { original: Original::Saved(saved), on_change, validate, .. }) =
             &job.leftover_original
         else {
@@ -58,7 +58,7 @@ impl FileWriter {
         }
 
         let file = self.store.load(saved)?;
-        job.notifications = on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
+        job.notifications = on_change.iter().cloned().chain(daemon_reload_for(job.path.as_str())).collect();
         job.validate.clone_from(validate);
         job.action = Action::Seeded;
         job.removal = RemovalOutcome::Restored;

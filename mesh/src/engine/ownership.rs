@@ -41,12 +41,11 @@ impl EnginePlans {
     }
 
     /// Whether a rollback takes this path away from the module.
-    pub(super) fn undoes(&self, module: &str, path: &FilePath) -> bool {
+    pub(super) fn is_path_rolled_back(&self, module: &str, path: &FilePath) -> bool {
         self.arrivals.get(module).is_some_and(|arrival| arrival.transition.undoes(self.planned_path(path)))
     }
 
-    /// Whether any plan starts this unit.
-    pub(super) fn starts(&self, unit: &str) -> bool {
+    pub(super) fn starts_unit(&self, unit: &str) -> bool {
         self.iter().flat_map(|module| module.actions()).any(|action| action.started_unit() == Some(unit))
     }
 
@@ -58,7 +57,8 @@ impl EnginePlans {
         holder: Option<&str>,
     ) -> Option<(&EnginePlan, &DeclaredFile)> {
         self.claimants(path).min_by_key(|(claimant, _)| {
-            let is_displaced = self.claimants(path).any(|(other, _)| self.takes(other, claimant, path));
+            let is_displaced =
+                self.claimants(path).any(|(other, _)| self.is_taking_over(other, claimant, path));
             let is_holder = holder == Some(claimant.module.as_str());
             // `false` sorts first, and the claimants are already in the order of their names.
             (is_displaced, !is_holder)
@@ -81,7 +81,7 @@ impl EnginePlans {
 
         let (owner, file) =
             self.owner(path, holder).ok_or_else(|| not_declared("no module's plan lists this path"))?;
-        if !self.lists(&plan.module, path) {
+        if !self.lists_path(&plan.module, path) {
             return Err(not_declared("the module's plan does not list this path"));
         }
 
@@ -97,17 +97,18 @@ impl EnginePlans {
 
         // After a rollback, no further plan is on its way that would drop the path. So this is a lasting
         // conflict, which must be reported.
-        let is_moving = self.takes(owner, plan, path) && self.cause(&owner.module) != ChangeCause::Rollback;
+        let is_moving =
+            self.is_taking_over(owner, plan, path) && self.cause(&owner.module) != ChangeCause::Rollback;
         if is_moving { Ok(PathAccess::MovedTo(&owner.module)) } else { Err(taken(&owner.module)) }
     }
 
     /// Whether the module certainly no longer declares the path.
     pub(super) fn has_dropped(&self, module: &str, path: &FilePath) -> bool {
-        !self.is_unreadable(module) && !self.lists(module, path)
+        !self.is_unreadable(module) && !self.lists_path(module, path)
     }
 
     /// Whether a file of this module must stay, because some module declares it or is about to.
-    pub(super) fn keeps(&self, module: &str, path: &FilePath) -> bool {
+    pub(super) fn must_keep_file(&self, module: &str, path: &FilePath) -> bool {
         self.is_awaited(module, path) || self.is_unreadable(module) || self.claimants(path).next().is_some()
     }
 
@@ -120,7 +121,7 @@ impl EnginePlans {
         while let Some(giver) = givers.pop() {
             let given = self.arrivals.get(giver).into_iter().flat_map(|arrival| &arrival.transition.gives);
             for handover in given.filter(|handover| handover.covers(self.planned_path(path))) {
-                if self.is_open(handover) {
+                if self.is_handover_open(handover) {
                     return true;
                 }
                 if visited.insert(&handover.module) {
@@ -133,14 +134,14 @@ impl EnginePlans {
 
     /// A handover is open while it isn't known whether the receiver wants the path, and if the receiver was
     /// rolled back, because the move is then being undone.
-    fn is_open(&self, handover: &Handover) -> bool {
+    fn is_handover_open(&self, handover: &Handover) -> bool {
         !self.has_arrived(handover)
             || self.is_unreadable(&handover.module)
             || self.cause(&handover.module) == ChangeCause::Rollback
     }
 
     /// Whether `taker` was handed the path by `from`, whose own new assignment hasn't arrived yet.
-    fn takes(&self, taker: &EnginePlan, from: &EnginePlan, path: &FilePath) -> bool {
+    fn is_taking_over(&self, taker: &EnginePlan, from: &EnginePlan, path: &FilePath) -> bool {
         let Some(arrival) = self.arrivals.get(&taker.module) else { return false };
         let mut handovers = arrival.transition.takes.iter().filter(|handover| handover.module == from.module);
         handovers.any(|handover| !self.has_arrived(handover) && handover.covers(self.planned_path(path)))
@@ -151,7 +152,7 @@ impl EnginePlans {
         self.arrivals.get(&handover.module).is_some_and(|arrival| arrival.serial >= handover.serial)
     }
 
-    fn lists(&self, module: &str, path: &FilePath) -> bool {
+    fn lists_path(&self, module: &str, path: &FilePath) -> bool {
         self.claimants(path).any(|(claimant, _)| claimant.module == module)
     }
 

@@ -20,7 +20,7 @@ use super::writer::FileWriter;
 type UnnotifiedFiles = BTreeMap<String, UnnotifiedFile>;
 
 /// Whether a plan can name the action. The engine's own, such as `daemon-reload`, belong to no file.
-fn is_plannable(action: &OnChange) -> bool {
+fn can_be_in_plan(action: &OnChange) -> bool {
     action.unit().is_some() || action.planned_command().is_some()
 }
 
@@ -32,7 +32,7 @@ fn actions_of(files: &UnnotifiedFiles) -> BTreeSet<&OnChange> {
     files.values().flat_map(|file| &file.actions).collect()
 }
 
-fn keep_pending(files: &mut UnnotifiedFiles, pending: &[PendingAction]) {
+fn retain_pending(files: &mut UnnotifiedFiles, pending: &[PendingAction]) {
     files.retain(|_, file| {
         file.actions.retain(|action| pending.iter().any(|one| one.action == *action));
         !file.actions.is_empty()
@@ -44,7 +44,7 @@ fn keep_pending(files: &mut UnnotifiedFiles, pending: &[PendingAction]) {
 fn unnotified(database: &EngineDatabase, module: &str) -> UnnotifiedFiles {
     let pending = database.pending_of(module);
     let mut files = database.change_of(module).unnotified;
-    keep_pending(&mut files, &pending);
+    retain_pending(&mut files, &pending);
 
     for PendingAction { action, .. } in pending {
         if actions_of(&files).contains(&action) {
@@ -88,7 +88,7 @@ impl FileWriter {
                 waiting.clear();
             }
 
-            waiting.extend(actions.iter().filter(|action| is_plannable(action)).cloned());
+            waiting.extend(actions.iter().filter(|action| can_be_in_plan(action)).cloned());
             if !waiting.is_empty() {
                 let file = UnnotifiedFile { planned: job.planned.clone(), actions: waiting };
                 files.insert(job.path.to_string(), file);
@@ -175,7 +175,7 @@ impl FileWriter {
             let changes = done.into_iter().map(DatabaseChange::Done).collect();
             let mut batch = DatabaseBatch { changes, ..DatabaseBatch::default() };
             let mut record = database.change_of(&module);
-            keep_pending(&mut record.unnotified, &left);
+            retain_pending(&mut record.unnotified, &left);
             record.started.retain(|started| {
                 left.iter().any(|one| one.action.planned_command() == Some(started.words.as_slice()))
             });

@@ -24,7 +24,7 @@ use super::writer::FileWriter;
 use crate::logged::OrLog as _;
 
 /// Number of files that are staged together. Each needs a file descriptor.
-const AT_ONCE: usize = 256;
+const MAX_STAGED_FILES: usize = 256;
 const EDIT_SAVED: &str = "a manual edit was overwritten: to see it, run `quartermaster-mesh engine overwritten PATH` on the machine";
 
 impl FileWriter {
@@ -57,7 +57,7 @@ impl FileWriter {
 
         // The files that are in the way go first, so they return last. Directories follow, before their files.
         let is_obstacle = |step: &UndoStep| {
-            let mut obstacles = change.jobs().filter(|job| job.makes_room_for.is_some());
+            let mut obstacles = change.jobs().filter(|job| job.blocked_new_path.is_some());
             step.sha256.is_none() && obstacles.any(|job| job.path == step.path)
         };
         steps.sort_by_cached_key(|step| {
@@ -72,12 +72,15 @@ impl FileWriter {
     /// Changes the files on disk, and stops at the first failure.
     pub(super) fn place(&self, change: &mut Change) -> Option<()> {
         let Change { files, directories, .. } = change;
-        each(files, |job| self.save_edit(job, directories))?;
-        each(files, |job| back_up(job, directories))?;
+        try_each_job(files, |job| self.save_edit(job, directories))?;
+        try_each_job(files, |job| back_up(job, directories))?;
         // After a power failure, no new file may be there without the backup of the old one.
         sync_directories(files, directories, |job| job.backup.is_some())?;
 
-        each(files, |job| if job.makes_room_for.is_some() { delete(job, directories) } else { Ok(()) })?;
+        try_each_job(
+            files,
+            |job| if job.blocked_new_path.is_some() { delete(job, directories) } else { Ok(()) },
+        )?;
         for job in files.iter().filter_map(|file| file.job.as_ref().ok()) {
             for directory in self.directories_in_the_way(job) {
                 // If it stays, staging says that the path is a directory.
@@ -93,17 +96,20 @@ impl FileWriter {
             .collect();
         declared.sort_by(|one, other| one.path.cmp(&other.path));
         for file in declared {
-            each(std::slice::from_mut(file), Job::place_directory)?;
+            try_each_job(std::slice::from_mut(file), Job::place_directory)?;
         }
 
-        for batch in files.chunks_mut(AT_ONCE) {
-            each(batch, |job| job.stage(&self.store, directories))?;
+        for batch in files.chunks_mut(MAX_STAGED_FILES) {
+            try_each_job(batch, |job| job.stage(&self.store, directories))?;
             sync_files(batch);
-            each(batch, Job::place)?;
+            try_each_job(batch, Job::place)?;
         }
 
         // Other files go last, because the old ones may have included them.
-        each(files, |job| if job.makes_room_for.is_none() { delete(job, directories) } else { Ok(()) })?;
+        try_each_job(
+            files,
+            |job| if job.blocked_new_path.is_none() { delete(job, directories) } else { Ok(()) },
+        )?;
         sync_directories(files, directories, Job::changes_file)
     }
 
@@ -128,7 +134,7 @@ impl FileWriter {
 
     /// The engine's own directories that have to go for a new file, deepest first.
     fn directories_in_the_way(&self, job: &Job) -> Vec<&FilePath> {
-        if !job.needs_room {
+        if !job.is_blocked_by_old_files {
             return Vec::new();
         }
 
@@ -144,7 +150,7 @@ impl FileWriter {
             job.unstage();
         }
 
-        if let Err(failure) = self.settle(&change.module, &mut change.directories) {
+        if let Err(failure) = self.undo_unfinished(&change.module, &mut change.directories) {
             for file in change.files.iter_mut().filter(|file| !file.is_optional) {
                 if let Err(cause) = &mut file.job {
                     cause.reason = format!("{cause}; {failure}");
@@ -163,15 +169,15 @@ impl FileWriter {
             new_directories.extend(job.new_directories());
 
             let gone = self.directories_in_the_way(job).into_iter().cloned();
-            batch.changes.extend(gone.map(|path| DatabaseChange::Directory { path, is_ours: false }));
+            batch.changes.extend(gone.map(|path| DatabaseChange::Directory { path, is_created: false }));
 
             // A directory that was left with `--keep-files` stays even if it is empty.
             if job.removal == RemovalOutcome::Kept {
-                batch.changes.push(DatabaseChange::Directory { path: job.path.clone(), is_ours: false });
+                batch.changes.push(DatabaseChange::Directory { path: job.path.clone(), is_created: false });
             }
         }
         batch.changes.extend(
-            new_directories.into_iter().map(|path| DatabaseChange::Directory { path, is_ours: true }),
+            new_directories.into_iter().map(|path| DatabaseChange::Directory { path, is_created: true }),
         );
 
         let (unnotified, pending) = self.pending_after(change);
@@ -185,37 +191,36 @@ impl FileWriter {
     }
 
     /// Undoes the changes that a crash or a failure has left unfinished. Returns whether none is left.
-    pub(super) fn settle_all(&mut self) -> bool {
+    pub(super) fn undo_all_unfinished(&mut self) -> bool {
         let modules: Vec<_> = self.database().changes().map(|(module, _)| module.clone()).collect();
 
-        let mut is_settled = true;
+        let mut has_no_unfinished_change = true;
         for module in modules {
-            is_settled &= self.settle(&module, &mut DirectoryCache::default()).is_ok();
+            has_no_unfinished_change &= self.undo_unfinished(&module, &mut DirectoryCache::default()).is_ok();
         }
-        is_settled
+        has_no_unfinished_change
     }
 
     /// Undoes a module's unfinished change, and deletes its backups. It can be repeated.
     ///
-    /// # Errors
-    /// If a file can't be put back. The module's files must not change until it is.
-    pub(super) fn settle(
+    /// # Errors If a file can't be restored. The module's files must not change until it is.
+    pub(super) fn undo_unfinished(
         &mut self,
         module: &str,
         directories: &mut DirectoryCache,
     ) -> Result<(), FileFailure> {
         let ChangeRecord { steps, mut obsolete, .. } = self.database().change_of(module);
-        let mut touched = obsolete.clone();
+        let mut changed_paths = obsolete.clone();
         obsolete.retain(|backup| directories.unlink(backup).or_log("delete the backup of a file").is_none());
 
         let mut result = Ok(());
         for step in steps.iter().rev() {
             result = result.and(undo(step, directories));
-            touched.push(step.path.clone());
+            changed_paths.push(step.path.clone());
         }
 
-        let mut seen = BTreeSet::new();
-        for path in touched.iter().filter(|path| seen.insert(path.directory())) {
+        let mut synced_directories = BTreeSet::new();
+        for path in changed_paths.iter().filter(|path| synced_directories.insert(path.directory())) {
             // The directory may have gone with the change.
             if let Ok(Some(directory)) = directories.open(path) {
                 directory.sync().or_log("sync a directory");
@@ -243,7 +248,10 @@ impl FileWriter {
 }
 
 /// Takes a step of each job. Returns `None` as soon as the change has failed.
-fn each(files: &mut [FileChange], mut step: impl FnMut(&mut Job) -> Result<(), FileFailure>) -> Option<()> {
+fn try_each_job(
+    files: &mut [FileChange],
+    mut step: impl FnMut(&mut Job) -> Result<(), FileFailure>,
+) -> Option<()> {
     let is_blocked = |file: &FileChange| file.blocking_failure().is_some();
     if files.iter().any(is_blocked) {
         return None;
@@ -264,11 +272,11 @@ fn sync_directories(
     directories: &mut DirectoryCache,
     is_selected: impl Fn(&Job) -> bool,
 ) -> Option<()> {
-    let mut seen = BTreeSet::new();
-    each(files, |job| {
+    let mut synced_directories = BTreeSet::new();
+    try_each_job(files, |job| {
         // The backup is in the file's directory, unless that has to go.
         let path = job.backup.as_ref().unwrap_or(&job.path);
-        if !is_selected(job) || !seen.insert(path.directory().to_owned()) {
+        if !is_selected(job) || !synced_directories.insert(path.directory().to_owned()) {
             return Ok(());
         }
         directories.open(path)?.map_or(Ok(()), |directory| directory.sync())
@@ -285,7 +293,7 @@ fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<U
         return directory_step(job).map(Some);
     }
 
-    let may_replace = job.action != Action::Seeded && !job.needs_room;
+    let may_replace = job.action != Action::Seeded && !job.is_blocked_by_old_files;
     let old = if may_replace { directories.existing(&job.path)? } else { None };
     if old.as_ref().is_some_and(ExistingFile::is_locked) {
         let reason = format!("{} is immutable or append-only: unlock it with `chattr -ia`", job.path.name());
@@ -293,7 +301,7 @@ fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<U
     }
 
     // A backup can't stay in a directory that has to make room for a file.
-    let replaced_directory = job.makes_room_for.as_ref().filter(|new| job.path.is_below(new.as_str()));
+    let replaced_directory = job.blocked_new_path.as_ref().filter(|new| job.path.is_below(new.as_str()));
     let old_directory = if replaced_directory.is_some() { directories.open(&job.path)? } else { None };
     job.backup = old.map(|_| backup_path(replaced_directory.unwrap_or(&job.path))).transpose()?;
 
@@ -339,7 +347,7 @@ fn back_up(job: &Job, directories: &mut DirectoryCache) -> Result<(), FileFailur
 
 fn delete(job: &Job, directories: &mut DirectoryCache) -> Result<(), FileFailure> {
     match &job.backup {
-        Some(backup) if job.action == Action::Removed => directories.set_aside(&job.path, backup),
+        Some(backup) if job.action == Action::Removed => directories.move_to_backup(&job.path, backup),
         _ => Ok(()),
     }
 }
@@ -373,7 +381,7 @@ fn undo(step: &UndoStep, directories: &mut DirectoryCache) -> Result<(), FileFai
         if let Some(attributes) = old_directory {
             directories.open_or_make(path, *attributes)?;
         }
-        directories.put_back(backup, path)?;
+        directories.restore_backup(backup, path)?;
     }
     directories.unlink(backup)
 }

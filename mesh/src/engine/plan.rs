@@ -18,15 +18,11 @@ use quartermaster_mesh_proto::{FieldError, key};
 use super::disk::{Accounts, FileAttributes, FilePath, PathError};
 
 /// Default mode of files that contain secrets.
-const PRIVATE: u32 = 0o600;
-/// The same if they declare a group.
-const PRIVATE_WITH_GROUP: u32 = 0o640;
-/// Default mode of other new files.
-const ORDINARY: u32 = 0o644;
-/// Permission bits for other users.
-const OTHERS: u32 = 0o007;
-/// The set-user-ID and set-group-ID bits.
-const SET_ID: u32 = 0o6000;
+const PRIVATE_MODE: u32 = 0o600;
+const PRIVATE_MODE_WITH_GROUP: u32 = 0o640;
+const DEFAULT_MODE: u32 = 0o644;
+const OTHER_USERS_BITS: u32 = 0o007;
+const SET_ID_BITS: u32 = 0o6000;
 
 /// A path that a module's plan lists. Attributes that are not declared keep their current values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,8 +42,8 @@ impl DeclaredFile {
     /// The mode of a file that contains a secret and declares none. It keeps its `current` one if that excludes
     /// other users.
     pub(super) fn private_mode(&self, current: Option<u32>) -> u32 {
-        let default = if self.attributes.group.is_some() { PRIVATE_WITH_GROUP } else { PRIVATE };
-        current.filter(|mode| mode & OTHERS == 0).unwrap_or(default)
+        let default = if self.attributes.group.is_some() { PRIVATE_MODE_WITH_GROUP } else { PRIVATE_MODE };
+        current.filter(|mode| mode & OTHER_USERS_BITS == 0).unwrap_or(default)
     }
 }
 
@@ -144,7 +140,6 @@ fn declared_files(contents: &Contents, validators: &Validators) -> Result<Vec<De
     };
 
     let secrets = contents.secrets.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
-    // A provision is a service of another module that this one uses, possibly with a credential.
     let credentials = contents.provisions.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
     for (path, attributes, on_change) in secrets.chain(credentials) {
         let Some(path) = path else { continue };
@@ -182,8 +177,8 @@ pub(super) struct EnginePlans {
     pub(super) arrivals: BTreeMap<String, Arrival>,
     /// The directory in front of all paths; usually empty.
     pub(super) prefix: String,
-    /// A saved copy that may be out of date: requests are served, but no module is removed.
-    pub is_old: bool,
+    /// Such plans may be out of date: requests are served, but no module is removed.
+    pub is_saved_copy: bool,
 }
 
 impl EnginePlans {
@@ -259,7 +254,7 @@ impl DeclaredAttributes {
         let group = file.attributes.group.as_deref().map(|name| accounts.group(name)).transpose()?;
 
         let mode = file.attributes.mode.map(|mode| u32::from(mode.bits()));
-        if is_private && mode.is_some_and(|mode| mode & OTHERS != 0) {
+        if is_private && mode.is_some_and(|mode| mode & OTHER_USERS_BITS != 0) {
             let reason = "the file contains a secret, but its declared mode gives other users access";
             return Err(FileFailure::new(FileCode::NotDeclared, reason));
         }
@@ -282,10 +277,10 @@ impl DeclaredAttributes {
         let (own_user, own_group) = own;
         let user = self.user.or(before.map(|before| before.user)).unwrap_or(own_user);
         let group = self.group.or(before.map(|before| before.group)).unwrap_or(own_group);
-        let mode = self.mode.or(before.map(|before| before.mode)).unwrap_or(ORDINARY);
+        let mode = self.mode.or(before.map(|before| before.mode)).unwrap_or(DEFAULT_MODE);
 
         let has_new_owner = before.is_some_and(|before| before.user != user || before.group != group);
-        FileAttributes { user, group, mode: if has_new_owner { mode & !SET_ID } else { mode } }
+        FileAttributes { user, group, mode: if has_new_owner { mode & !SET_ID_BITS } else { mode } }
     }
 
     /// Updates the replaced attributes in `self`: adds those that a file has now and is about to lose, unless

@@ -153,7 +153,7 @@ impl SystemRunner {
     /// there is one. Each start of a unit is a new *invocation*, so comparing two results reveals a restart.
     pub async fn check(&self, actions: &[OnChange], check: &[String]) -> ProgramHealth {
         let mut health = ProgramHealth::default();
-        for action in in_order(actions) {
+        for action in merge_and_order_actions(actions) {
             if let OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } = action {
                 let invocation = self.units.invocation(&unit).await;
                 health.units.insert(unit, invocation);
@@ -192,7 +192,7 @@ impl SystemRunner {
 ///
 /// A restart of a unit replaces its reload, and a stop replaces both.
 /// If any action on a unit also starts it, the result does too.
-pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
+pub(crate) fn merge_and_order_actions(pending: &[OnChange]) -> Vec<OnChange> {
     // For each unit, whether to start it if it is stopped.
     let mut restarts = BTreeMap::<String, bool>::new();
     let mut reloads = BTreeMap::<String, bool>::new();
@@ -228,7 +228,7 @@ pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
     ordered
 }
 
-/// True if running `done` also completes `pending`. `in_order` merges all actions on a unit into one, so any
+/// True if running `done` also completes `pending`. `merge_and_order_actions` merges all actions on a unit into one, so any
 /// restart, reload or stop of a unit stands for all its restarts and reloads.
 pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
     use OnChange::{Reload, Restart};
@@ -249,7 +249,7 @@ pub(super) fn daemon_reload() -> OnChange {
 }
 
 /// The action that a change of this file needs, if it is a unit or a drop-in.
-pub(crate) fn reload_for(path: &str) -> Option<OnChange> {
+pub(crate) fn daemon_reload_for(path: &str) -> Option<OnChange> {
     let is_unit_file = path.contains("/systemd/system/") || path.contains("/systemd/user/");
     is_unit_file.then(daemon_reload)
 }
@@ -315,7 +315,7 @@ async fn run(mut command: Command, input: Stdio, kind: CommandKind) -> Result<()
     let group = ProcessGroup::of(&child);
 
     let output = Arc::default();
-    let reader = tokio::spawn(keep_end(child.stderr.take(), Arc::downgrade(&output)));
+    let reader = tokio::spawn(capture_output_tail(child.stderr.take(), Arc::downgrade(&output)));
     let program = Path::new(command.as_std().get_program());
     let Some(reason) = wait_for_end(program, &mut child, group, kind).await else { return Ok(()) };
 
@@ -369,7 +369,7 @@ async fn wait_for_end(
 
 /// Keeps the end of a command's output. It reads on after the command, so that a daemon that has inherited
 /// the pipe can still write to it.
-async fn keep_end(pipe: Option<ChildStderr>, output: Weak<Mutex<Zeroizing<Vec<u8>>>>) {
+async fn capture_output_tail(pipe: Option<ChildStderr>, output: Weak<Mutex<Zeroizing<Vec<u8>>>>) {
     let Some(mut pipe) = pipe else { return };
     let mut buffer = Zeroizing::new(vec![0; MAX_OUTPUT]);
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {

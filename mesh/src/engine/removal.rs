@@ -23,7 +23,7 @@ use super::job::{FileChange, Job, JobResult};
 use super::leaving::Disposal;
 use super::originals::leftover_original;
 use super::plan::{EnginePlan, EnginePlans};
-use super::program::reload_for;
+use super::program::daemon_reload_for;
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -65,7 +65,7 @@ pub(super) enum Remains {
 
 impl FileWriter {
     /// The files that a module has written and must now give up.
-    pub(super) fn leaving(&self, plans: &EnginePlans, module: &str) -> Vec<FilePath> {
+    pub(super) fn leaving_files(&self, plans: &EnginePlans, module: &str) -> Vec<FilePath> {
         let own = self.database().files().filter(|(_, record)| record.module == module).map(|(path, _)| path);
         own.filter(|path| self.is_leaving(plans, module, path)).cloned().collect()
     }
@@ -74,29 +74,32 @@ impl FileWriter {
     /// of its move, which must bring back that module's version.
     fn is_leaving(&self, plans: &EnginePlans, module: &str, path: &FilePath) -> bool {
         plans.has_dropped(module, path)
-            && (!plans.keeps(module, path) || self.predecessor(plans, path).is_some())
+            && (!plans.must_keep_file(module, path) || self.state_before_move(plans, path).is_some())
     }
 
     /// The file as another module had it, if its move to the present one is being rolled back.
-    pub(super) fn predecessor(&self, plans: &EnginePlans, path: &FilePath) -> Option<&DisplacedFile> {
+    pub(super) fn state_before_move(&self, plans: &EnginePlans, path: &FilePath) -> Option<&DisplacedFile> {
         let module = &self.database().file(path)?.module;
         let displaced = self.database().history(path)?.displaced.as_deref()?;
-        let former = &displaced.entry.record.module;
+        let previous_owner = &displaced.entry.record.module;
 
-        let is_moved_back = former != module && plans.cause(module) == ChangeCause::Rollback;
-        (is_moved_back && plans.keeps(former, path)).then_some(displaced)
+        let is_moved_back = previous_owner != module && plans.cause(module) == ChangeCause::Rollback;
+        (is_moved_back && plans.must_keep_file(previous_owner, path)).then_some(displaced)
     }
 
     /// The files to remove or to bring back without waiting for a request, by module.
-    pub(super) fn abandoned(&self, plans: &EnginePlans) -> BTreeMap<String, Vec<FilePath>> {
+    pub(super) fn files_to_remove_without_request(
+        &self,
+        plans: &EnginePlans,
+    ) -> BTreeMap<String, Vec<FilePath>> {
         let mut modules = BTreeMap::<_, Vec<_>>::new();
         for (path, record) in self.database().files() {
             if self.is_leaving(plans, &record.module, path) {
                 modules.entry(record.module.clone()).or_default().push(path.clone());
             }
         }
-        for path in self.database().unrecorded() {
-            if let Some(module) = self.owes_original(plans, path) {
+        for path in self.database().paths_without_record() {
+            if let Some(module) = self.module_awaiting_original(plans, path) {
                 modules.entry(module.clone()).or_default().push(path.clone());
             }
         }
@@ -124,7 +127,7 @@ impl FileWriter {
         request: &ModuleRequest,
         paths: &[FilePath],
     ) -> Vec<FileChange> {
-        let mut removals = self.held(directories, request, paths);
+        let mut removals = self.held_file_failures(directories, request, paths);
         let held: BTreeSet<_> = removals.iter().map(|file| file.path.clone()).collect();
 
         for path in paths.iter().filter(|path| !held.contains(path.as_str())) {
@@ -132,7 +135,7 @@ impl FileWriter {
             let job = self.plan_removal(directories, &request.plans, path, disposal);
             let returns_content =
                 disposal == Disposal::Restore && job.as_ref().is_ok_and(|job| job.content.is_some());
-            let is_optional = request.is_forced && !returns_content;
+            let is_optional = request.overrides_validation && !returns_content;
             removals.push(FileChange { path: path.to_string(), job, is_removal: true, is_optional });
         }
         removals
@@ -161,25 +164,25 @@ impl FileWriter {
         disposal: Disposal,
     ) -> JobResult {
         let mut job = Job::new(self.database(), path.clone());
-        if disposal == Disposal::Keep && self.is_kept(directories, path) {
-            return Ok(keep(job));
+        if disposal == Disposal::Keep && self.keep_files_applies_to(directories, path) {
+            return Ok(forget_without_touching(job));
         }
 
         self.roots.admit(path)?;
-        if self.owes_original(plans, path).is_some() {
-            return self.plan_return(job);
+        if self.module_awaiting_original(plans, path).is_some() {
+            return self.plan_restore_original(job);
         }
 
-        // `job.next` is the database's entry after the job, so taking it makes the database forget the file.
+        // Without a next entry, the database forgets the file.
         let Some(mut entry) = job.next.take() else { return Ok(job) };
         job.next_leftover_original = leftover_original(&entry);
         job.validate.clone_from(&entry.history.validate);
         if entry.record.write == WriteMode::Directory {
             return plan_release(job, &entry, disposal);
         }
-        let predecessor = self.predecessor(plans, path);
+        let predecessor = self.state_before_move(plans, path);
         if entry.record.write == WriteMode::Absent && predecessor.is_none() {
-            return if disposal == Disposal::Restore { self.plan_reappearance(job) } else { Ok(job) };
+            return if disposal == Disposal::Restore { self.plan_restore_deleted_file(job) } else { Ok(job) };
         }
         let Some(directory) = directories.open(path)? else { return Ok(job) };
 
@@ -195,11 +198,11 @@ impl FileWriter {
         };
         // After a crash during a change of the file's format, the entry may describe a write that never
         // happened. This corrects it.
-        self.store.recover(&mut entry, found.as_ref())?;
+        self.store.revert_interrupted_conversion(&mut entry, found.as_ref())?;
 
         let remains = if let Some(displaced) = predecessor {
-            let (former, file) = self.store.recall(displaced)?;
-            job.next = Some(former);
+            let (previous_entry, file) = self.store.load_with_entry(displaced)?;
+            job.next = Some(previous_entry);
             Remains::File(file, RemovalOutcome::Restored)
         } else {
             self.remains(&entry, found.as_ref(), links, disposal == Disposal::Restore)?
@@ -230,15 +233,15 @@ impl FileWriter {
             }
         }
 
-        job.notifications.extend(reload_for(path.as_str()));
+        job.notifications.extend(daemon_reload_for(path.as_str()));
         if plans.notifies(&entry.record.module) {
             job.notifications.extend(undo_action(plans, &entry));
         }
         Ok(job)
     }
 
-    /// Whether `--keep-files` applies to a path. A seed or managed file is only kept if it would be held otherwise.
-    fn is_kept(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
+    /// A seed or managed file is only kept if it would otherwise wait for the operator's decision.
+    fn keep_files_applies_to(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
         self.database().entry(path).is_some_and(|entry| match entry.record.write {
             WriteMode::Owned | WriteMode::Directory => true,
             WriteMode::Absent => false,
@@ -247,10 +250,10 @@ impl FileWriter {
     }
 
     /// Brings back the file that was deleted because it had to be absent.
-    fn plan_reappearance(&self, mut job: Job) -> JobResult {
-        // `plan_return` works with the original of a path that has no record any more.
+    fn plan_restore_deleted_file(&self, mut job: Job) -> JobResult {
+        // `plan_restore_original` works with the original of a path that has no record any more.
         job.leftover_original.clone_from(&job.next_leftover_original);
-        self.plan_return(job)
+        self.plan_restore_original(job)
     }
 
     /// Decides what is left of a file. `links`, the number of its hard links, is set if the file exists, and
@@ -263,10 +266,10 @@ impl FileWriter {
         restores: bool,
     ) -> Result<Remains, FileFailure> {
         let FileEntry { record, history } = entry;
-        let is_all_ours = entry.is_all_ours(found.map(FileState::sha256).as_deref());
+        let has_no_foreign_content = entry.has_no_foreign_content(found.map(FileState::sha256).as_deref());
 
         // The original must not replace what others have written. `Intact` means that none is brought back.
-        let original = if restores && is_all_ours { &history.original } else { &Original::Intact };
+        let original = if restores && has_no_foreign_content { &history.original } else { &Original::Intact };
         if let Original::Saved(saved) = original {
             return Ok(Remains::File(self.store.load(saved)?, RemovalOutcome::Restored));
         }
@@ -274,8 +277,8 @@ impl FileWriter {
         let Some(links) = links else { return Ok(Remains::Untouched(RemovalOutcome::Absent)) };
         Ok(match (original, found) {
             (Original::Unknown, _) => Remains::Untouched(RemovalOutcome::OriginalUnknown),
-            (Original::Intact, Some(found)) => without_our_part(record, found, links)?,
-            _ if is_all_ours => Remains::Nothing,
+            (Original::Intact, Some(found)) => without_engine_part(record, found, links)?,
+            _ if has_no_foreign_content => Remains::Nothing,
             _ => Remains::Untouched(RemovalOutcome::Left),
         })
     }
@@ -283,11 +286,12 @@ impl FileWriter {
     /// Removes the empty directories that the engine has created and no longer uses.
     pub(super) fn remove_directories(&mut self) -> Result<(), DatabaseError> {
         let mut changes = Vec::new();
-        let unused = self.database().directories().filter(|directory| !self.database().is_used(directory));
+        let unused =
+            self.database().directories().filter(|directory| !self.database().is_directory_in_use(directory));
         for directory in unused {
             match remove_directory(directory) {
                 Ok(RemoveEffect::Removed | RemoveEffect::Absent) => {
-                    changes.push(DatabaseChange::Directory { path: directory.clone(), is_ours: false });
+                    changes.push(DatabaseChange::Directory { path: directory.clone(), is_created: false });
                 }
                 Ok(RemoveEffect::NotEmpty) => {}
                 Err(error) => {
@@ -300,7 +304,7 @@ impl FileWriter {
 }
 
 /// Makes the job forget a file without touching it. A rollback that finds it unchanged inherits its original.
-fn keep(mut job: Job) -> Job {
+fn forget_without_touching(mut job: Job) -> Job {
     if let Some(entry) = job.next.take() {
         let whole_sha256 = Some(entry.record.sha256.clone());
         job.next_leftover_original =
@@ -311,14 +315,18 @@ fn keep(mut job: Job) -> Job {
 }
 
 /// What is left of a file without what the engine has written.
-pub(super) fn without_our_part(
+pub(super) fn without_engine_part(
     record: &FileRecord,
     found: &FileState,
     links: u64,
 ) -> Result<Remains, FileFailure> {
     let WriteMode::Managed(managed) = &record.write else {
-        let is_ours = record.write == WriteMode::Owned || found.sha256() == record.sha256;
-        return Ok(if is_ours { Remains::Nothing } else { Remains::Untouched(RemovalOutcome::Left) });
+        let is_written_only_by_engine = record.write == WriteMode::Owned || found.sha256() == record.sha256;
+        return Ok(if is_written_only_by_engine {
+            Remains::Nothing
+        } else {
+            Remains::Untouched(RemovalOutcome::Left)
+        });
     };
 
     let content = managed::withdraw(managed, &record.module, found.editable()?, &record.claims())
@@ -349,7 +357,9 @@ pub(super) fn undo_action(plans: &EnginePlans, entry: &FileEntry) -> Option<OnCh
     let is_reverted = is_restored || !plans.exists(module);
 
     Some(match action.started_unit() {
-        Some(unit) if is_reverted && entry.history.was_stopped && !plans.starts(unit) => OnChange::stop(unit),
+        Some(unit) if is_reverted && entry.history.was_stopped && !plans.starts_unit(unit) => {
+            OnChange::stop(unit)
+        }
         _ => action.clone(),
     })
 }

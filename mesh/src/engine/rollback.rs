@@ -14,21 +14,25 @@ use super::writer::FileWriter;
 
 /// What the client says of a module's present revision.
 #[derive(Clone, Copy)]
-pub(super) struct Announced {
+pub(super) struct AnnouncedRevision {
     pub revision: RevisionId,
     /// The revision with its secrets and the items of other modules, if it has any and could be rendered.
     pub inputs: Option<RevisionId>,
     /// A rollback has brought the revision back.
     pub is_rollback: bool,
-    /// Nothing has changed but secrets or items that were rolled back.
+    /// Nothing has changed but secrets or items, and those were rolled back.
     pub is_input_rollback: bool,
     pub is_blocked: bool,
 }
 
 impl FileWriter {
     /// Selects the checkpoints of what was announced, and notes whether the next write is a rollback.
-    pub(super) fn follow(&mut self, module: &str, announced: Announced) -> Result<(), DatabaseError> {
-        let Announced { revision, inputs, is_rollback, is_input_rollback, is_blocked } = announced;
+    pub(super) fn note_announced_revision(
+        &mut self,
+        module: &str,
+        announced: AnnouncedRevision,
+    ) -> Result<(), DatabaseError> {
+        let AnnouncedRevision { revision, inputs, is_rollback, is_input_rollback, is_blocked } = announced;
         let rolled_back_to = is_rollback.then_some(revision);
 
         let is_new_rollback =
@@ -36,7 +40,7 @@ impl FileWriter {
         if let Some(inputs) = inputs.filter(|_| !is_input_rollback && !is_new_rollback) {
             self.drop_past_checkpoint(module, inputs)?;
         }
-        self.enter(module, revision, inputs)?;
+        self.note_current_revision(module, revision, inputs)?;
 
         // A module that is blocked before it has read its values doesn't know their revision.
         if is_blocked && revision.values.is_none() {
@@ -47,7 +51,11 @@ impl FileWriter {
     }
 
     /// Makes the present files those that a rollback brings back, if it returns to what is blocked now.
-    pub(super) fn keep_files(&mut self, module: &str, blocked: Announced) -> Result<(), DatabaseError> {
+    pub(super) fn checkpoint_blocked_revision(
+        &mut self,
+        module: &str,
+        blocked: AnnouncedRevision,
+    ) -> Result<(), DatabaseError> {
         // No command has refused a rollback, so the next attempt must still count as one.
         let is_rollback_due = self.database().change_of(module).is_rollback_due;
         if let Some(inputs) = blocked.inputs.filter(|_| !is_rollback_due) {
@@ -56,8 +64,7 @@ impl FileWriter {
         self.begin_checkpoint(module, blocked.revision)
     }
 
-    /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back. With
-    /// `is_input_rollback`, they follow a rollback of secrets or of another module's items.
+    /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back.
     pub(super) fn expect_files(
         &mut self,
         module: &str,

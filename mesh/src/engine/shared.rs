@@ -31,7 +31,7 @@ struct MergeBase {
 }
 
 /// The note for a file whose mode was changed because of a secret.
-pub(super) fn tightened(old: u32, new: u32) -> String {
+pub(super) fn mode_change_note(old: u32, new: u32) -> String {
     format!(
         "the file's mode is {new:04o} instead of {old:04o}, because it contains a secret; set `group` and \
          `mode` in the plan if an application needs to read it"
@@ -58,7 +58,6 @@ pub(super) fn has_leftover_secret(record: &FileRecord, content: &[u8]) -> bool {
 
 impl SharedFile<'_> {
     /// Returns the new content, and completes the record that the engine's database will have for the file.
-    /// In it, `created` says that the engine made the file, and `replaced` has the attributes to give back.
     pub(super) fn merge(&self, fragment: &[u8], record: &mut FileRecord) -> Result<Vec<u8>, FileFailure> {
         if let Some(previous @ FileRecord { write: WriteMode::Managed(_), .. }) = self.previous {
             record.replaced = previous.replaced;
@@ -112,8 +111,8 @@ impl SharedFile<'_> {
         // The markers of a block name its module.
         let has_other_markers = previous.is_block() && previous.module != record.module;
         if previous.is_written_as(&record.write) && !has_other_markers {
-            // The digests are those of the fragments. Only in a changed one is another spelling of a value
-            // meant as a change.
+            // The digests are those of the fragments. Another spelling of a value only counts as a change if the
+            // fragment has changed.
             let claims = FileClaims { is_changed: previous.sha256 != record.sha256, ..previous.claims() };
             return MergeBase { claims, withdrawn: None };
         }
@@ -148,6 +147,6 @@ impl SharedFile<'_> {
             return None;
         }
 
-        record.replaced.mode.map(|old| tightened(old, record.attributes.mode))
+        record.replaced.mode.map(|old| mode_change_note(old, record.attributes.mode))
     }
 }

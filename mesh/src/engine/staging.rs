@@ -2,10 +2,6 @@
 //!
 //! The result is a [`Job`], with the new content and the file's next entry in the database. Most cases here are
 //! changes of write mode or module, which must keep enough in that entry to be rolled back.
-//!
-//! An entry has a record of the last write and a history. There, `original` is what the path had before it
-//! was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode or
-//! module, and `undeclared` has the attributes from before the module declared them.
 
 use std::collections::BTreeSet;
 
@@ -19,9 +15,9 @@ use super::disk::{DirectoryCache, ExistingFile, FileAttributes, FilePath, OpenDi
 use super::job::{Job, JobResult};
 use super::ownership::PathAccess;
 use super::plan::{DeclaredAttributes, DeclaredFile};
-use super::program::reload_for;
-use super::removal::{Remains, undo_action, without_our_part};
-use super::shared::{SharedFile, has_leftover_secret, tightened};
+use super::program::daemon_reload_for;
+use super::removal::{Remains, undo_action, without_engine_part};
+use super::shared::{SharedFile, has_leftover_secret, mode_change_note};
 use super::writer::{FileWriter, ModuleRequest, digest};
 
 /// A requested file, and the state that its new content starts from.
@@ -40,12 +36,11 @@ struct Draft<'a> {
     found: Option<FileState>,
     /// Number of hard links.
     links: u64,
-    /// The state is not that on disk, but the one from before the file became owned.
-    is_rewound: bool,
+    /// The state is not the one on disk, but the one from before the file became owned.
+    starts_from_displaced_state: bool,
 }
 
-/// What a file should become.
-struct Wanted {
+struct TargetState {
     entry: FileEntry,
     /// `None` leaves a seed file as it is.
     file: Option<FileState>,
@@ -133,28 +128,28 @@ impl FileWriter {
             existing: None,
             found: None,
             links: 1,
-            is_rewound: false,
+            starts_from_displaced_state: false,
         };
 
-        job.needs_room = freed.contains(&path);
-        let directory = if job.needs_room { None } else { directories.open(&path)? };
+        job.is_blocked_by_old_files = freed.contains(&path);
+        let directory = if job.is_blocked_by_old_files { None } else { directories.open(&path)? };
         if let Some(directory) = &directory {
             draft.read(directory)?;
         }
         let on_disk = draft.found.clone();
         if let Some(previous) = &mut draft.previous {
             // A crash during a change of format may have left the entry ahead of the file.
-            self.store.recover(previous, on_disk.as_ref())?;
+            self.store.revert_interrupted_conversion(previous, on_disk.as_ref())?;
         }
-        draft.rewind()?;
-        let explicit = draft.declared;
+        draft.return_to_displaced_state()?;
+        let declared_in_plan = draft.declared;
         draft.protect_secret();
 
-        let Wanted { mut entry, file: wanted, note } = draft.wanted()?;
+        let TargetState { mut entry, file: wanted, note } = draft.target_state()?;
         record_on_change(&mut entry.history, file, request);
         entry.history.validate.clone_from(&file.validate);
         entry.history.secrets.clone_from(&requested.secrets);
-        entry.history.declared = Some(explicit);
+        entry.history.declared = Some(declared_in_plan);
         job.validate.clone_from(&file.validate);
         job.planned.clone_from(&file.on_change);
         job.note = note;
@@ -169,10 +164,10 @@ impl FileWriter {
         }
 
         job.action = draft.action(wanted.attributes);
-        job.note = job.note.or_else(|| draft.tightened_note(wanted.attributes));
+        job.note = job.note.or_else(|| draft.mode_change_note_for_secret(wanted.attributes));
 
         job.notifications.extend(file.on_change.clone());
-        job.notifications.extend(reload_for(path.as_str()));
+        job.notifications.extend(daemon_reload_for(path.as_str()));
         if let Some(previous) = &job.previous
             && draft.is_rollback
         {
@@ -200,8 +195,7 @@ impl DatabaseStore {
             return Ok(Original::Unknown);
         }
 
-        // `without_our_part` gives what would remain if the file's earlier module were removed.
-        Ok(match record.map(|record| without_our_part(record, found, links)) {
+        Ok(match record.map(|record| without_engine_part(record, found, links)) {
             Some(Ok(Remains::Nothing)) => Original::Absent,
             Some(Ok(Remains::File(rest, _))) => Original::Saved(self.save(&rest)?),
             // A managed file that is damaged is saved as it is.
@@ -230,8 +224,7 @@ impl Draft<'_> {
         self.same_mode_record().or(deleted)?.last_attributes()
     }
 
-    /// Whether this module has written the file in the same way before.
-    fn is_ours(&self) -> bool {
+    fn was_written_alike_by_module(&self) -> bool {
         self.same_mode_record().is_some_and(|record| record.module == self.module)
     }
 
@@ -257,15 +250,15 @@ impl Draft<'_> {
         };
         if needs_content {
             self.found = Some(FileState::new(existing.read(name)?, attributes));
-        } else if self.file.write == WriteMode::Owned && !self.is_ours() {
+        } else if self.file.write == WriteMode::Owned && !self.was_written_alike_by_module() {
             // A large file that is taken over is copied, so that it can be given back.
-            self.found = Some(self.store.read_any(existing, name)?);
+            self.found = Some(self.store.read_or_copy(existing, name)?);
         }
         Ok(())
     }
 
     /// An owned file that becomes a seed or a managed file again starts from the content that it had then.
-    fn rewind(&mut self) -> Result<(), FileFailure> {
+    fn return_to_displaced_state(&mut self) -> Result<(), FileFailure> {
         let displaced = self.previous.as_ref().and_then(|previous| previous.history.displaced.as_deref());
         let Some(displaced) = displaced else { return Ok(()) };
         let FileEntry { record, history } = &displaced.entry;
@@ -288,12 +281,12 @@ impl Draft<'_> {
         let returns_to_old_mode = record.write.as_str() == self.file.write.as_str();
         let is_owned_for_first_time = history.original == Original::Intact;
         if self.is_rollback || (returns_to_old_mode && is_owned_for_first_time) {
-            let (entry, file) = self.store.recall(displaced)?;
+            let (entry, file) = self.store.load_with_entry(displaced)?;
             self.previous = Some(entry);
             self.existing = Some(file.attributes);
             self.found = Some(file);
             self.links = 1;
-            self.is_rewound = true;
+            self.starts_from_displaced_state = true;
         }
         Ok(())
     }
@@ -334,7 +327,7 @@ impl Draft<'_> {
     }
 
     /// Works out the file's new content, attributes and entry.
-    fn wanted(&self) -> Result<Wanted, FileFailure> {
+    fn target_state(&self) -> Result<TargetState, FileFailure> {
         let own = self.own_attributes();
         let engine = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let attributes = self.declared.resolve(own, self.recorded_attributes(), engine);
@@ -359,14 +352,14 @@ impl Draft<'_> {
 
         let mut entry = FileEntry { record, history };
         match &self.file.write {
-            WriteMode::Managed(managed) => return self.managed(managed, entry, own),
-            WriteMode::Seed if self.existing.is_some() => return self.existing_seed(entry),
+            WriteMode::Managed(managed) => return self.merge_managed(managed, entry, own),
+            WriteMode::Seed if self.existing.is_some() => return self.keep_existing_seed(entry),
             WriteMode::Seed | WriteMode::Absent | WriteMode::Directory => {}
             WriteMode::Owned => self.take_over(&mut entry.history)?,
         }
 
         let file = FileState::new(self.requested.content.clone(), attributes);
-        Ok(Wanted { entry, file: Some(file), note: None })
+        Ok(TargetState { entry, file: Some(file), note: None })
     }
 
     /// The history so far. A file that is created where an earlier one was deleted inherits its original, and so
@@ -376,15 +369,18 @@ impl Draft<'_> {
             return previous.history.clone();
         }
 
-        let is_taken_back = |kept: &FileHistory| {
+        let is_rolled_back = |leftover: &FileHistory| {
             self.is_rollback
-                && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == kept.whole_sha256)
+                && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == leftover.whole_sha256)
         };
-        let kept = self.store.database().leftover_original(&self.file.path);
+        let leftover = self.store.database().leftover_original(&self.file.path);
         // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
-        let is_inherited = |kept: &FileHistory| self.existing.is_none() && kept.left_by.is_some();
-        let kept = kept.filter(|kept| is_inherited(kept) || is_taken_back(kept));
-        FileHistory { original: kept.map_or_default(|kept| kept.original.clone()), ..FileHistory::default() }
+        let is_inherited = |leftover: &FileHistory| self.existing.is_none() && leftover.left_by.is_some();
+        let leftover = leftover.filter(|leftover| is_inherited(leftover) || is_rolled_back(leftover));
+        FileHistory {
+            original: leftover.map_or_default(|leftover| leftover.original.clone()),
+            ..FileHistory::default()
+        }
     }
 
     /// Saves what an owned file replaces.
@@ -393,9 +389,11 @@ impl Draft<'_> {
             history.original = self.original()?;
         }
 
-        if !self.is_ours() {
+        if !self.was_written_alike_by_module() {
             history.displaced = match (&self.previous, &self.found) {
-                (Some(entry), Some(found)) => Some(Box::new(self.store.displace(entry.clone(), found)?)),
+                (Some(entry), Some(found)) => {
+                    Some(Box::new(self.store.save_with_entry(entry.clone(), found)?))
+                }
                 _ => None,
             };
         }
@@ -411,12 +409,12 @@ impl Draft<'_> {
     }
 
     /// A seed file that exists belongs to its program. It only changes to take back another write mode.
-    fn existing_seed(&self, mut entry: FileEntry) -> Result<Wanted, FileFailure> {
-        let mut file = if self.is_rewound { self.found.clone() } else { None };
+    fn keep_existing_seed(&self, mut entry: FileEntry) -> Result<TargetState, FileFailure> {
+        let mut file = if self.starts_from_displaced_state { self.found.clone() } else { None };
         let Some(previous) = self.record() else {
             // No content has this hash, so the file is never taken for the engine's.
             entry.record.sha256.clear();
-            return Ok(Wanted { entry, file, note: None });
+            return Ok(TargetState { entry, file, note: None });
         };
 
         // Only a file that went from seed to managed has this hash: the one that its record had as a seed.
@@ -436,21 +434,21 @@ impl Draft<'_> {
             // The file was a seed before, or comes from another module, so the managed part is taken out.
             entry.record.sha256 = seed_sha256.unwrap_or_default();
             if let Some(found) = &self.found
-                && let Remains::File(rest, _) = without_our_part(previous, found, self.links)?
+                && let Remains::File(rest, _) = without_engine_part(previous, found, self.links)?
             {
                 file = Some(rest);
             }
         }
-        Ok(Wanted { entry, file, note: None })
+        Ok(TargetState { entry, file, note: None })
     }
 
     /// Merges the requested part into a managed file.
-    fn managed(
+    fn merge_managed(
         &self,
         managed: &Managed,
         mut entry: FileEntry,
         own: Option<FileAttributes>,
-    ) -> Result<Wanted, FileFailure> {
+    ) -> Result<TargetState, FileFailure> {
         self.check_origin(entry.record.attributes)?;
         let target = self.found.as_ref().map(FileState::editable).transpose()?;
         let shared = SharedFile { file: self.file, managed, previous: self.record(), found: target.zip(own) };
@@ -468,12 +466,13 @@ impl Draft<'_> {
 
         // The hash of the whole file follows the engine's writes, and is dropped once somebody else has
         // edited it.
-        let is_all_ours = history.whole_sha256.is_some() && history.whole_sha256 == target.map(digest);
-        history.whole_sha256 = is_all_ours.then(|| digest(&content));
+        let has_no_foreign_content =
+            history.whole_sha256.is_some() && history.whole_sha256 == target.map(digest);
+        history.whole_sha256 = has_no_foreign_content.then(|| digest(&content));
 
         let note = shared.note(&entry.record);
         let file = FileState::new(content, entry.record.attributes);
-        Ok(Wanted { entry, file: Some(file), note })
+        Ok(TargetState { entry, file: Some(file), note })
     }
 
     /// Refuses a managed file whose content may belong to another user, because a user with write access to
@@ -507,9 +506,10 @@ impl Draft<'_> {
     fn action(&self, wanted: FileAttributes) -> Action {
         let declared = DeclaredAttributes { mode: self.declared.mode.map(|_| wanted.mode), ..self.declared };
         let is_same = self.same_mode_record().is_some_and(|old| {
-            let is_taken_back = self.is_rewound || (self.is_rollback && old.attributes != wanted);
+            let is_rolled_back =
+                self.starts_from_displaced_state || (self.is_rollback && old.attributes != wanted);
             let has_same_content = old.module == self.module && old.sha256 == self.requested.sha256;
-            has_same_content && declared.is_met_by(old.attributes) && !is_taken_back
+            has_same_content && declared.is_met_by(old.attributes) && !is_rolled_back
         });
 
         match self.file.write {
@@ -520,11 +520,11 @@ impl Draft<'_> {
     }
 
     /// The note for the report, if a secret changes the mode of a file that declares none.
-    fn tightened_note(&self, wanted: FileAttributes) -> Option<String> {
+    fn mode_change_note_for_secret(&self, wanted: FileAttributes) -> Option<String> {
         let existing = self.existing?;
         let is_new_secret = self.is_private() && !self.record().is_some_and(|record| record.is_private);
         let is_tightened =
             is_new_secret && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
-        is_tightened.then(|| tightened(existing.mode, wanted.mode))
+        is_tightened.then(|| mode_change_note(existing.mode, wanted.mode))
     }
 }

@@ -49,7 +49,7 @@ impl Machine {
         let Self { root, state, writer, declared, arrivals } = self;
         drop(writer);
         let mut writer = open(&root, &state);
-        assert!(writer.settle_all());
+        assert!(writer.undo_all_unfinished());
         Self { root, state, writer, declared, arrivals }
     }
 
@@ -137,7 +137,7 @@ impl Machine {
     fn remove_undeclared(&mut self) -> Vec<Result<RemovalOutcome, FileCode>> {
         let plans = self.plans();
         self.writer.drop_notifications(&plans).unwrap();
-        for module in self.writer.abandoned(&plans).keys() {
+        for module in self.writer.files_to_remove_without_request(&plans).keys() {
             self.writer.write(&ModuleRequest::removal(Arc::new(plans.clone()), module)).unwrap();
         }
         for module in self.declared.clone().keys() {

@@ -41,7 +41,7 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 /// Number of starts within a limit that are left to others, such as an operator.
 const SPARE_STARTS: usize = 2;
 /// If leaving them would mean a longer wait than this, the engine uses them itself.
-const MAX_SPARING: Duration = Duration::from_secs(10);
+const MAX_WAIT_FOR_SPARE_STARTS: Duration = Duration::from_secs(10);
 
 /// The recent starts of a unit: the engine's own, and those by systemd.
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl UnitHistory {
         self.starts.retain(|start| has_limit && start.elapsed() < interval);
 
         let mut wait = self.wait_for_room(interval, burst.saturating_sub(SPARE_STARTS));
-        if wait > MAX_SPARING {
+        if wait > MAX_WAIT_FOR_SPARE_STARTS {
             wait = self.wait_for_room(interval, burst);
         }
 
@@ -232,16 +232,15 @@ impl UnitManager {
         })
     }
 
-    /// `is_started` means that the unit's action has `start`.
     pub(super) async fn observe(
         &self,
         unit: &str,
         mut record: UnitRecord,
-        is_started: bool,
+        action_has_start: bool,
     ) -> Result<ObservedUnits, ShowError> {
         let family = UnitFamily::read(self.systemctl, unit, &record, FamilyScope::Recorded).await?;
 
-        let mut named = self.watch(&family.named, family.condition(&record, is_started)).await;
+        let mut named = self.watch(&family.named, family.condition(&record, action_has_start)).await;
         // The action is skipped for such a unit.
         let is_outdated =
             family.named.state.get("NeedDaemonReload") == "yes" && !self.systemctl.may_reload_all();
@@ -268,11 +267,11 @@ impl UnitManager {
 
     /// Finds out whether the named unit has died, or the last action has taken a related one down. A rollback
     /// also blames that action for the related units that have died since its job.
-    pub(crate) async fn find_dead(
+    pub(crate) async fn find_dead_units(
         &self,
         unit: &str,
         mut record: UnitRecord,
-        is_started: bool,
+        action_has_start: bool,
         is_rollback: bool,
     ) -> Option<DeadUnits> {
         self.require_systemd().ok()?;
@@ -293,7 +292,7 @@ impl UnitManager {
             }
         }
 
-        let reason = match family.condition(&record, is_started) {
+        let reason = match family.condition(&record, action_has_start) {
             UnitCondition::Died(reason) => Some(reason),
             _ => family.related.iter().find_map(|member| Some(member.fault(&record)?.reason.clone())),
         };

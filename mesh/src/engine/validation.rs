@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::CANDIDATE;
 
 use super::database::{DatabaseBatch, DatabaseError, FileHistory, FileState};
-use super::disk::{CandidateDirectory, FilePath, directories_between, first_entry};
+use super::disk::{CandidateDirectory, FilePath, directories_between, first_path_in_existing_directory};
 use super::job::{Change, FileChange, Job};
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -31,7 +31,7 @@ pub(super) struct Candidate {
 pub(super) struct Validation {
     /// The file whose change is refused if the command fails.
     pub subject: FilePath,
-    /// The command as the plan has it, and the file for which it does.
+    /// The command as the plan has it, and the file that declares it.
     pub words: Vec<String>,
     pub target: FilePath,
     /// The candidate of that file. One that is going to be deleted has none.
@@ -86,7 +86,8 @@ impl ModuleRequest {
         let Ok(job) = &file.job else { return false };
         let has_validators = || self.plan.files.iter().flatten().any(|file| !file.validate.is_empty());
 
-        job.changes_content() && (!job.validate.is_empty() || (file.takes_away() && has_validators()))
+        job.changes_content()
+            && (!job.validate.is_empty() || (file.is_removal_or_deletion() && has_validators()))
     }
 
     /// Fails a job unless exactly its result was accepted. In a forced change, an objection is only noted.
@@ -96,12 +97,12 @@ impl ModuleRequest {
         file.attempt(|job| match self.verdicts.get(&job.path) {
             _ if !needs_verdict => Ok(()),
             Some(Ok(sha256)) if *sha256 == job.sha256 => Ok(()),
-            Some(Err(failure)) if self.is_forced => {
+            Some(Err(failure)) if self.overrides_validation => {
                 let earlier = job.note.take().map_or_default(|note| format!("; {note}"));
                 job.note = Some(format!("changed although {failure}{earlier}"));
                 Ok(())
             }
-            _ if self.is_forced => Ok(()),
+            _ if self.overrides_validation => Ok(()),
             Some(Err(failure)) => Err(failure.clone()),
             _ => Err(FileFailure::new(
                 FileCode::Io,
@@ -125,7 +126,7 @@ impl FileWriter {
         let prepared = match self.neighbours(request, &change) {
             Ok(neighbours) => {
                 let paths = jobs.iter().map(|job| &job.path).chain(neighbours.iter().map(|file| file.path));
-                let mut entries: Vec<_> = paths.map(first_entry).collect();
+                let mut entries: Vec<_> = paths.map(first_path_in_existing_directory).collect();
                 entries.extend(directories_between(&entries));
 
                 self.record_candidates(&entries)?;
@@ -215,9 +216,9 @@ impl FileWriter {
         }
 
         for directory in directories.values() {
-            directory.link_others(&deleted, &directories)?;
+            directory.link_unchanged_entries(&deleted, &directories)?;
         }
-        Ok(CandidateSet { files, validations: without_needless(validations), directories })
+        Ok(CandidateSet { files, validations: without_redundant(validations), directories })
     }
 
     fn write_candidate(
@@ -227,7 +228,7 @@ impl FileWriter {
         file: &FileState,
     ) -> Result<String, FileFailure> {
         let (path, directory) = hidden.prepare(target.as_str())?;
-        self.store.stage_any(&directory, &path, file)?.reveal()?;
+        self.store.stage_file(&directory, &path, file)?.replace_without_sync()?;
         Ok(path.to_string())
     }
 
@@ -241,16 +242,17 @@ impl FileWriter {
 }
 
 fn first_removal(change: &Change) -> Option<&FilePath> {
-    let removal = change.files.iter().find(|file| file.takes_away())?;
+    let removal = change.files.iter().find(|file| file.is_removal_or_deletion())?;
     removal.job.as_ref().ok().map(|job| &job.path)
 }
 
-/// A deleted file has no content to judge, so its command only runs if it doesn't for another file.
-fn without_needless(mut validations: Vec<Validation>) -> Vec<Validation> {
+/// A deleted file has no content to validate, so its command is dropped if it also runs for another file.
+fn without_redundant(mut validations: Vec<Validation>) -> Vec<Validation> {
     validations.retain(|validation| !validation.words.is_empty());
     validations.sort_by_key(|validation| validation.candidate.is_none());
 
-    let mut seen = BTreeSet::new();
-    validations.retain(|validation| seen.insert(validation.words.clone()) || validation.candidate.is_some());
+    let mut commands = BTreeSet::new();
+    validations
+        .retain(|validation| commands.insert(validation.words.clone()) || validation.candidate.is_some());
     validations
 }

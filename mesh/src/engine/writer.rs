@@ -39,7 +39,7 @@ pub(super) struct ModuleRequest {
     /// The contents from the client.
     pub files: Vec<RenderedFile>,
     /// It is a rollback or the loss of the whole module, which no `validate` command can refuse.
-    pub is_forced: bool,
+    pub overrides_validation: bool,
     /// The results of the module's `validate` commands.
     pub verdicts: Verdicts,
     /// Units that the plan newly starts, and that are not running.
@@ -67,7 +67,7 @@ impl ModuleRequest {
             plan,
             kind: RequestKind::Write,
             files,
-            is_forced: false,
+            overrides_validation: false,
             verdicts: Verdicts::new(),
             stopped_units: BTreeSet::new(),
         }
@@ -77,12 +77,16 @@ impl ModuleRequest {
         let plan = plans.get(module).cloned();
         let plan = plan.unwrap_or_else(|| Arc::new(EnginePlan::unassigned(module.to_owned())));
 
-        let is_forced = !plan.exists;
-        Self { kind: RequestKind::Removal, is_forced, ..Self::new(plans, plan, Vec::new()) }
+        let overrides_validation = !plan.exists;
+        Self { kind: RequestKind::Removal, overrides_validation, ..Self::new(plans, plan, Vec::new()) }
     }
 
     pub(super) fn checkpoint(plans: Arc<EnginePlans>, plan: Arc<EnginePlan>) -> Self {
-        Self { kind: RequestKind::Checkpoint, is_forced: true, ..Self::new(plans, plan, Vec::new()) }
+        Self {
+            kind: RequestKind::Checkpoint,
+            overrides_validation: true,
+            ..Self::new(plans, plan, Vec::new())
+        }
     }
 }
 
@@ -101,9 +105,11 @@ impl FileWriter {
         let unfinished = database.changes().flat_map(|(_, record)| &record.steps).map(|step| &step.path);
 
         let mut swept = 0;
-        let mut seen = BTreeSet::new();
-        for path in database.files().map(|(path, _)| path).chain(database.unrecorded()).chain(unfinished) {
-            let is_new_directory = seen.insert(path.directory_parts());
+        let mut swept_directories = BTreeSet::new();
+        for path in
+            database.files().map(|(path, _)| path).chain(database.paths_without_record()).chain(unfinished)
+        {
+            let is_new_directory = swept_directories.insert(path.directory_parts());
             if !is_new_directory {
                 continue;
             }
@@ -118,8 +124,10 @@ impl FileWriter {
 
     /// Forgets the files that an earlier run staged for validation, after [`Self::sweep`] has removed them.
     pub(crate) fn forget_candidates(&mut self) -> Result<(), DatabaseError> {
-        let candidates =
-            self.database().unrecorded().filter(|path| self.database().leftover_original(path).is_none());
+        let candidates = self
+            .database()
+            .paths_without_record()
+            .filter(|path| self.database().leftover_original(path).is_none());
         let histories = candidates.map(|path| (path.clone(), None)).collect();
         self.store.write_batch(DatabaseBatch { histories, ..DatabaseBatch::default() })?;
         self.remove_directories()
@@ -135,7 +143,7 @@ impl FileWriter {
     /// [`DatabaseError`]. A change that can't be recorded is undone.
     pub(super) fn write(&mut self, request: &ModuleRequest) -> Result<Vec<FileReply>, DatabaseError> {
         let module = &request.plan.module;
-        let settled = self.settle(module, &mut DirectoryCache::default());
+        let settled = self.undo_unfinished(module, &mut DirectoryCache::default());
 
         let mut change = self.plan_change(request);
         for file in &mut change.files {
@@ -159,8 +167,7 @@ impl FileWriter {
             self.remove_directories()?;
         }
 
-        // Deletes the saved copies of large files that the database no longer refers to.
-        self.store.sweep_large();
+        self.store.remove_unused_large_copies();
         Ok(self.replies(request, change))
     }
 
@@ -168,8 +175,10 @@ impl FileWriter {
     pub(super) fn plan_change(&self, request: &ModuleRequest) -> Change {
         let ModuleRequest { plans, plan, .. } = request;
         let leaving = match request.kind {
-            RequestKind::Write => self.leaving(plans, &plan.module),
-            RequestKind::Removal => self.abandoned(plans).remove(&plan.module).unwrap_or_default(),
+            RequestKind::Write => self.leaving_files(plans, &plan.module),
+            RequestKind::Removal => {
+                self.files_to_remove_without_request(plans).remove(&plan.module).unwrap_or_default()
+            }
             RequestKind::Checkpoint => return self.plan_checkpoint(request),
         };
 
@@ -177,8 +186,8 @@ impl FileWriter {
         let mut removals = self.plan_removals(&mut change.directories, request, &leaving);
         let (with_content, without_content): (Vec<_>, Vec<_>) =
             plan.files.iter().flatten().partition(|file| file.write.has_content());
-        let freed =
-            self.make_room(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
+        let freed = self
+            .mark_obstacles(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
 
         for requested in &request.files {
             let job = self.plan(&mut change.directories, request, requested, &freed);
@@ -212,19 +221,19 @@ impl FileWriter {
                 continue;
             };
 
-            let mut alone = Change::new(&change.module);
-            let job = self.plan(&mut alone.directories, request, requested, &BTreeSet::new());
-            let mut again = FileChange::write(&requested.path, job);
-            again.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
-            request.apply_verdict(&mut again);
+            let mut single_file_change = Change::new(&change.module);
+            let job = self.plan(&mut single_file_change.directories, request, requested, &BTreeSet::new());
+            let mut restoration = FileChange::write(&requested.path, job);
+            restoration.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
+            request.apply_verdict(&mut restoration);
 
             // The steps of a change that could not be undone must stay in the database.
-            let is_settled = self.database().change_of(&change.module).steps.is_empty();
-            again.attempt(|_| if is_settled { Ok(()) } else { Err(held_back.clone()) });
+            let has_no_unfinished_change = self.database().change_of(&change.module).steps.is_empty();
+            restoration.attempt(|_| if has_no_unfinished_change { Ok(()) } else { Err(held_back.clone()) });
 
-            alone.files.push(again);
-            self.commit(&mut alone)?;
-            if let Some(result) = alone.files.pop() {
+            single_file_change.files.push(restoration);
+            self.commit(&mut single_file_change)?;
+            if let Some(result) = single_file_change.files.pop() {
                 *file = result;
             }
         }

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 
 use super::DatabaseStore;
 use super::large::CHUNK_BYTES;
-use super::taken::TakenKey;
+use super::taken::DatabaseKey;
 use crate::engine::disk::{ExistingFile, FilePath, chunks};
 
 fn directory(database: &Path) -> PathBuf {
@@ -48,7 +48,7 @@ pub(crate) fn read_edit(database: &Path, path: &str, mut output: impl FnMut(Vec<
         opened => opened?,
     };
 
-    let mut key = TakenKey::beside(database);
+    let mut key = DatabaseKey::beside(database);
     for sealed in chunks(&copy, CHUNK_BYTES + BOX_OVERHEAD) {
         output(key.open_bytes(&sealed?)?);
     }

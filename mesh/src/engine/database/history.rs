@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::plan::{Digest, OnChange, WriteMode};
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
 
-use super::taken::TakenKey;
+use super::taken::DatabaseKey;
 use super::{
     ChangeRecord, Checkpoint, DatabaseChange, DatabaseStore, EngineDatabase, FileRecord, UnitRecord,
 };
@@ -30,7 +30,7 @@ pub(super) const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::n
 /// All that the database has about a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileEntry {
-    /// Its last write: the module, the write mode and the hash.
+    /// The last write: the module, the write mode and the hash.
     pub record: FileRecord,
     pub history: FileHistory,
 }
@@ -136,20 +136,20 @@ pub(crate) struct DisplacedFile {
 
 impl FileHistory {
     /// Adds the names of the large copies that it refers to.
-    pub(super) fn list_large<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+    pub(super) fn collect_large_copies<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
         if let Original::Saved(saved) = &self.original {
             names.extend(saved.large.as_deref());
         }
         for displaced in self.displaced.iter().chain(&self.converted) {
-            displaced.list_large(names);
+            displaced.collect_large_copies(names);
         }
     }
 }
 
 impl DisplacedFile {
-    pub(super) fn list_large<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+    pub(super) fn collect_large_copies<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
         names.extend(self.file.large.as_deref());
-        self.entry.history.list_large(names);
+        self.entry.history.collect_large_copies(names);
     }
 }
 
@@ -199,14 +199,14 @@ impl DatabaseBatch {
             && self.units.is_empty()
     }
 
-    /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the
-    /// database already has are left out of the batch.
+    /// Sets the entry of a file, or replaces it by its leftover original, if any. Parts that the database
+    /// already has are left out of the batch.
     pub(crate) fn set(
         &mut self,
         database: &EngineDatabase,
         path: &FilePath,
         entry: Option<&FileEntry>,
-        kept: Option<&FileHistory>,
+        leftover_original: Option<&FileHistory>,
     ) {
         let record = entry.map(|entry| &entry.record);
         if database.file(path) != record {
@@ -214,7 +214,7 @@ impl DatabaseBatch {
             self.changes.push(DatabaseChange::File { path: path.clone(), record });
         }
 
-        let history = entry.map(|entry| &entry.history).or(kept);
+        let history = entry.map(|entry| &entry.history).or(leftover_original);
         if database.history(path) != history {
             self.histories.push((path.clone(), history.cloned()));
         }
@@ -248,7 +248,7 @@ impl EngineDatabase {
     }
 
     /// The paths that have a history, but no record.
-    pub(crate) fn unrecorded(&self) -> impl Iterator<Item = &FilePath> {
+    pub(crate) fn paths_without_record(&self) -> impl Iterator<Item = &FilePath> {
         self.histories.keys().filter(|path| self.file(path).is_none() && !self.is_unreadable(path))
     }
 }
@@ -271,8 +271,8 @@ impl DatabaseStore {
         })
     }
 
-    /// Packs a file and its entry, so that [`Self::recall`] can bring both back.
-    pub(crate) fn displace(
+    /// Packs a file and its entry, so that [`Self::load_with_entry`] can bring both back.
+    pub(crate) fn save_with_entry(
         &self,
         mut entry: FileEntry,
         file: &FileState,
@@ -284,7 +284,10 @@ impl DatabaseStore {
         Ok(DisplacedFile { entry, taken: self.seal(&taken)?, file: self.save(file)? })
     }
 
-    pub(crate) fn recall(&self, displaced: &DisplacedFile) -> Result<(FileEntry, FileState), FileFailure> {
+    pub(crate) fn load_with_entry(
+        &self,
+        displaced: &DisplacedFile,
+    ) -> Result<(FileEntry, FileState), FileFailure> {
         let mut entry = displaced.entry.clone();
         let taken = self.unseal(&displaced.taken)?;
 
@@ -295,14 +298,14 @@ impl DatabaseStore {
 
     /// After an earlier release has crashed during a change of format, goes back to the old entry if the file
     /// is still the old one.
-    pub(crate) fn recover(
+    pub(crate) fn revert_interrupted_conversion(
         &self,
         entry: &mut FileEntry,
         found: Option<&FileState>,
     ) -> Result<(), FileFailure> {
         let Some(converted) = entry.history.converted.take() else { return Ok(()) };
 
-        let (old_entry, old_file) = self.recall(&converted)?;
+        let (old_entry, old_file) = self.load_with_entry(&converted)?;
         if found == Some(&old_file) {
             *entry = old_entry;
         }
@@ -310,7 +313,7 @@ impl DatabaseStore {
     }
 
     fn seal(&self, bytes: &[u8]) -> Result<SealedBytes, FileFailure> {
-        let sealed = TakenKey::beside(&self.path).seal_bytes(bytes).map_err(|error| {
+        let sealed = DatabaseKey::beside(&self.path).seal_bytes(bytes).map_err(|error| {
             FileFailure::new(FileCode::Io, format!("saving the file's previous content: {}", causes(&error)))
         })?;
         Ok(STANDARD.encode(sealed).into())
@@ -318,7 +321,7 @@ impl DatabaseStore {
 
     fn unseal(&self, sealed: &SealedBytes) -> Result<Vec<u8>, FileFailure> {
         let sealed = STANDARD.decode(sealed.0.as_bytes()).map_err(|_| damaged())?;
-        TakenKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
+        DatabaseKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
             let reason = format!(
                 "the file's previous content cannot be decrypted: {error}; restore the \
                 engine's ledger.key from a backup"

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 
-use super::taken::TakenKey;
+use super::taken::DatabaseKey;
 use super::{DatabaseStore, EarlierFile, FileState};
 use crate::engine::disk::{ExistingFile, FilePath, OpenDirectory, UnsyncedFile, chunks};
 use crate::logged::OrLog as _;
@@ -29,7 +29,7 @@ impl DatabaseStore {
     }
 
     /// Reads a file into memory, or copies it if it is too large for that.
-    pub(crate) fn read_any(&self, file: ExistingFile, name: &str) -> Result<FileState, FileFailure> {
+    pub(crate) fn read_or_copy(&self, file: ExistingFile, name: &str) -> Result<FileState, FileFailure> {
         let attributes = file.attributes;
         if !file.is_too_large() {
             return Ok(FileState::new(file.read(name)?, attributes));
@@ -50,7 +50,7 @@ impl DatabaseStore {
     }
 
     /// Writes a file of any size beside its target.
-    pub(crate) fn stage_any(
+    pub(crate) fn stage_file(
         &self,
         directory: &Arc<OpenDirectory>,
         path: &FilePath,
@@ -71,7 +71,7 @@ impl DatabaseStore {
         };
 
         let source = File::open(&copy).map_err(unreadable)?;
-        let mut key = TakenKey::beside(&self.path);
+        let mut key = DatabaseKey::beside(&self.path);
         let mut hash = Sha256::new();
         let opened = chunks(&source, CHUNK_BYTES + BOX_OVERHEAD).map(|sealed| {
             let chunk = sealed.and_then(|sealed| key.open_bytes(&sealed)).map_err(unreadable)?;
@@ -104,7 +104,7 @@ impl DatabaseStore {
         durable::create_private_folder(directory)?;
 
         let mut copy = NamedTempFile::new_in(directory)?;
-        let mut key = TakenKey::beside(&self.path);
+        let mut key = DatabaseKey::beside(&self.path);
         let mut hash = Sha256::new();
         for chunk in chunks(source, CHUNK_BYTES) {
             let chunk = chunk?;
@@ -117,7 +117,7 @@ impl DatabaseStore {
     }
 
     /// Deletes the copies that the database doesn't refer to.
-    pub(crate) fn sweep_large(&self) {
+    pub(crate) fn remove_unused_large_copies(&self) {
         // A row that can't be read, or whose write has failed halfway, may refer to any of them.
         let is_certain = self.database.unreadable.is_empty() && self.handle.is_some();
         let directory = self.large_directory();
@@ -128,13 +128,13 @@ impl DatabaseStore {
         // Histories have what single files replaced, and checkpoints a module's files for a rollback.
         let mut used = BTreeSet::new();
         for history in self.database.histories.values() {
-            history.list_large(&mut used);
+            history.collect_large_copies(&mut used);
         }
         let checkpoints = self.database.checkpoints.values().flatten();
         for earlier in checkpoints.flat_map(|checkpoint| checkpoint.files.values()) {
             match earlier {
-                EarlierFile::Saved { file, .. } => file.list_large(&mut used),
-                EarlierFile::Empty(entry) => entry.history.list_large(&mut used),
+                EarlierFile::Saved { file, .. } => file.collect_large_copies(&mut used),
+                EarlierFile::Empty(entry) => entry.history.collect_large_copies(&mut used),
                 EarlierFile::Foreign | EarlierFile::Lost(_) => {}
             }
         }

@@ -70,7 +70,7 @@ impl From<OldFormat> for Managed {
 }
 
 /// Returns `None` if the row doesn't have format 1.
-fn read_old(text: &str) -> Option<FileRecord> {
+fn read_format_1(text: &str) -> Option<FileRecord> {
     let OldRecord { module, kept, sha256, attributes, created } = serde_json::from_str(text).ok()?;
     let (write, keys) = match kept {
         OldMode::Owned => (WriteMode::Owned, Keys::new()),
@@ -80,8 +80,7 @@ fn read_old(text: &str) -> Option<FileRecord> {
     Some(FileRecord { module, write, keys, sha256, attributes, created, ..FileRecord::default() })
 }
 
-/// The first format whose rows need no conversion.
-const PRESENT_ROWS: u64 = 5;
+const FIRST_FORMAT_WITH_CURRENT_ROWS: u64 = 5;
 
 /// Converts the database at `path` in one transaction, or refuses it if it is newer. Rows of unknown shape
 /// stay as they are.
@@ -93,8 +92,8 @@ pub(super) fn upgrade(handle: &Database, path: &Path) -> Result<(), DatabaseErro
     // The copy is a backup of the database, for as long as the conversion runs.
     let copy = MigrationCopy::of(path);
     if found.is_none_or(|found| found < format::ENGINE_DATABASE) {
-        let needs_conversion = found.is_none_or(|found| found < PRESENT_ROWS);
-        let records = if needs_conversion { convert(&transaction)? } else { Vec::new() };
+        let needs_conversion = found.is_none_or(|found| found < FIRST_FORMAT_WITH_CURRENT_ROWS);
+        let records = if needs_conversion { converted_file_records(&transaction)? } else { Vec::new() };
         if !records.is_empty() {
             let failed = |source| DatabaseError::File { path: copy.path().display().to_string(), source };
             copy.write(path).map_err(failed)?;
@@ -121,33 +120,35 @@ pub(super) fn upgrade(handle: &Database, path: &Path) -> Result<(), DatabaseErro
 
 /// Returns the records to write, by path. A release copies rows that it can't read to `UNREADABLE`; the
 /// copies that can be read now are removed.
-fn convert(transaction: &WriteTransaction) -> Result<Vec<(String, FileRecord)>, DatabaseError> {
+fn converted_file_records(
+    transaction: &WriteTransaction,
+) -> Result<Vec<(String, FileRecord)>, DatabaseError> {
     let mut copies = transaction.open_table(UNREADABLE)?;
     let mut records = Vec::new();
     for row in transaction.open_table(FILES)?.iter()? {
         let (file, text) = row?;
         let file = file.value();
         let text = text.value();
-        let replaced = copies.get(("files", file))?.and_then(|copy| read_old(copy.value()));
+        let replaced = copies.get(("files", file))?.and_then(|copy| read_format_1(copy.value()));
 
-        if let Some(record) = read_old(text) {
+        if let Some(record) = read_format_1(text) {
             records.push((file.to_owned(), record));
         } else if let Some(replaced) = replaced
             && let Ok(record) = serde_json::from_str(text)
-            && let Some(merged) = merge(record, replaced)
+            && let Some(merged) = complete_overwritten_record(record, replaced)
         {
             records.push((file.to_owned(), merged));
         }
     }
 
-    copies.retain(|(table, _), text| table != "files" || read_old(text).is_none())?;
+    copies.retain(|(table, _), text| table != "files" || read_format_1(text).is_none())?;
     Ok(records)
 }
 
 /// Completes a record that the second release wrote over one that it couldn't read. It took the file and its
 /// sections for somebody else's, because they existed. Keys that the plan has dropped since then aren't
 /// claimed again.
-fn merge(mut record: FileRecord, replaced: FileRecord) -> Option<FileRecord> {
+fn complete_overwritten_record(mut record: FileRecord, replaced: FileRecord) -> Option<FileRecord> {
     if record.module != replaced.module || !record.is_written_as(&replaced.write) {
         return None;
     }
@@ -257,7 +258,7 @@ mod tests {
         let original = store.load(saved).unwrap();
         assert_eq!((original.content.as_slice(), original.attributes.mode), (&b"packaged\n"[..], 0o640));
 
-        let (entry, file) = store.recall(history("app.ini").displaced.as_ref().unwrap()).unwrap();
+        let (entry, file) = store.load_with_entry(history("app.ini").displaced.as_ref().unwrap()).unwrap();
         let old = quartermaster_mesh_render::managed::withdraw(
             &Format::Ini.into(),
             "app",

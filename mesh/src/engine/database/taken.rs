@@ -1,8 +1,7 @@
 //! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file beside
 //! the database.
 //!
-//! [`Taken`] has the old values of the keys that the engine has taken over in a file that it shares with
-//! others. The same key encrypts the saved contents of whole files.
+//! One key encrypts both the old values of managed keys ([`Taken`]) and the saved contents of whole files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,12 +19,12 @@ use crate::sealed::{BoxKey, seal};
 pub(super) const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");
 
 /// The key is read when it is first needed.
-pub(super) struct TakenKey {
+pub(super) struct DatabaseKey {
     path: PathBuf,
     key: Option<BoxKey>,
 }
 
-impl TakenKey {
+impl DatabaseKey {
     pub(super) fn beside(database: &Path) -> Self {
         Self { path: database.with_added_extension("key"), key: None }
     }

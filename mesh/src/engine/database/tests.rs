@@ -54,7 +54,7 @@ fn what_was_written_down_is_there_after_a_restart() {
         .write(vec![
             file("/etc/a", Some(record("1"))),
             file("/etc/b", Some(record("2"))),
-            DatabaseChange::Directory { path: path("/etc/x"), is_ours: true },
+            DatabaseChange::Directory { path: path("/etc/x"), is_created: true },
             DatabaseChange::Pending(pending(1)),
         ])
         .unwrap();
@@ -129,8 +129,10 @@ fn a_directory_is_used_by_what_lies_in_it_and_not_by_a_neighbour() {
     let mut database = EngineDatabase::default();
     database.apply(file("/etc/x/y/z", Some(record("1"))));
     database.apply(file("/etc/xx/z", Some(record("1"))));
-    assert!(database.is_used(&path("/etc/x")) && database.is_used(&path("/etc/x/y")));
-    assert!(!database.is_used(&path("/etc/x/y/z")) && !database.is_used(&path("/et")));
+    assert!(database.is_directory_in_use(&path("/etc/x")) && database.is_directory_in_use(&path("/etc/x/y")));
+    assert!(
+        !database.is_directory_in_use(&path("/etc/x/y/z")) && !database.is_directory_in_use(&path("/et"))
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Keeps the old file under a hidden name while a change is under way, so that it can be put back.
+//! Keeps the old file under a hidden name while a change is under way, so that it can be restored.
 //!
 //! A backup is a hard link, or the file itself if it is being deleted. So it needs no space, and what returns
 //! is the same file, with its times and extended attributes.
@@ -40,7 +40,7 @@ impl DirectoryCache {
         match fs::linkat(&*directory, path.name(), &*directory, backup.name(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             // Not all file systems have hard links, and only root may link to the files of other users.
-            Err(_) => copy(&directory, path, backup),
+            Err(_) => copy_to_backup(&directory, path, backup),
         }
     }
 
@@ -53,14 +53,14 @@ impl DirectoryCache {
     }
 
     /// Deletes a file by moving it to its backup.
-    pub(crate) fn set_aside(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+    pub(crate) fn move_to_backup(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
         match self.rename(path, backup) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(error) => Err(system_error(&format!("removing {path}"), error)),
         }
     }
 
-    pub(crate) fn put_back(&mut self, backup: &FilePath, path: &FilePath) -> Result<(), FileFailure> {
+    pub(crate) fn restore_backup(&mut self, backup: &FilePath, path: &FilePath) -> Result<(), FileFailure> {
         self.rename(backup, path).map_err(|error| system_error(&format!("moving {backup} to {path}"), error))
     }
 
@@ -99,7 +99,11 @@ impl DirectoryCache {
 }
 
 /// The copy only gets its name when it is complete.
-fn copy(directory: &Arc<OpenDirectory>, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+fn copy_to_backup(
+    directory: &Arc<OpenDirectory>,
+    path: &FilePath,
+    backup: &FilePath,
+) -> Result<(), FileFailure> {
     let Some(file) = ExistingFile::open(directory, path.name())? else { return Ok(()) };
 
     let mut attributes = file.attributes;

@@ -31,7 +31,7 @@ pub(crate) struct CandidateDirectory {
 }
 
 /// The path itself, or else its nearest ancestor whose parent directory exists.
-pub(crate) fn first_entry(path: &FilePath) -> FilePath {
+pub(crate) fn first_path_in_existing_directory(path: &FilePath) -> FilePath {
     let mut entry = path.clone();
     while !matches!(OpenDirectory::open(&entry), Ok(Some(_)))
         && let Ok(directory) = FilePath::parse(entry.directory())
@@ -43,7 +43,7 @@ pub(crate) fn first_entry(path: &FilePath) -> FilePath {
 
 /// The directories of a path that don't exist yet, deepest first.
 pub(crate) fn missing_directories(path: &FilePath) -> Vec<FilePath> {
-    let first = first_entry(path);
+    let first = first_path_in_existing_directory(path);
     let parent = |entry: &FilePath| FilePath::parse(entry.directory()).ok().filter(|_| *entry != first);
     std::iter::successors(parent(path), parent).collect()
 }
@@ -87,12 +87,12 @@ impl CandidateDirectory {
         Ok((path, Arc::new(directory)))
     }
 
-    /// Links to the entries of the real directory that have no candidate and are not `deleted`, or to the
-    /// hidden directories that stand for them. `all` has those by their real directories.
-    pub(crate) fn link_others(
+    /// Links to the entries of the real directory that have no candidate and are not `deleted`, or to the hidden
+    /// directories that stand for them.
+    pub(crate) fn link_unchanged_entries(
         &self,
         deleted: &BTreeSet<&str>,
-        all: &BTreeMap<String, Self>,
+        hidden_by_real_path: &BTreeMap<String, Self>,
     ) -> Result<(), FileFailure> {
         let fault = |error| system_error(&format!("preparing {} for validation", self.path), error);
         let (_, hidden) = self.prepare(&format!("{}/{NAME}", self.real))?;
@@ -107,7 +107,10 @@ impl CandidateDirectory {
                 continue;
             }
 
-            let inner = all.get(&path).and_then(|hidden| hidden.path.strip_prefix(&path)).unwrap_or_default();
+            let inner = hidden_by_real_path
+                .get(&path)
+                .and_then(|hidden| hidden.path.strip_prefix(&path))
+                .unwrap_or_default();
             let target =
                 CString::new([b"../", name.to_bytes(), inner.as_bytes()].concat()).unwrap_or_default();
             match fs::symlinkat(&target, &*hidden, name) {

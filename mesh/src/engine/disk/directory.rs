@@ -24,7 +24,7 @@ const DIRECTORY: OFlags =
 pub(crate) struct OpenDirectory {
     fd: OwnedFd,
     /// Directories that were created to open this one, outermost first.
-    pub made: Vec<String>,
+    pub created_directories: Vec<String>,
 }
 
 impl AsFd for OpenDirectory {
@@ -41,7 +41,7 @@ impl OpenDirectory {
     pub(crate) fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
         let parts = path.directory_parts();
         match open_directly(&parts) {
-            Ok(fd) => Ok(Some(Self { fd, made: Vec::new() })),
+            Ok(fd) => Ok(Some(Self { fd, created_directories: Vec::new() })),
             Err(Errno::NOENT) => Ok(None),
             // Walk the path to find out which part to name in the error, or because `openat2` is not
             // available.
@@ -73,12 +73,13 @@ impl OpenDirectory {
     /// Like [`Self::at`], but creates the directory with these attributes, and missing parents with the
     /// default ones.
     pub(crate) fn make_at(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
-        let Self { fd: parent, mut made } = Self::open_or_make(path, FileAttributes::of_new_directory())?;
+        let Self { fd: parent, created_directories: mut made } =
+            Self::open_or_make(path, FileAttributes::of_new_directory())?;
         let (fd, is_new) = make(&parent, path.name(), new)?;
         if is_new {
             made.push(path.to_string());
         }
-        Ok(Self { fd, made })
+        Ok(Self { fd, created_directories: made })
     }
 
     /// Changes the owner, group and mode of this directory alone, and waits until they are on disk.
@@ -89,7 +90,7 @@ impl OpenDirectory {
             return Ok(());
         }
 
-        // Meanwhile, neither the old owners nor the new ones get a permission that is meant for the others.
+        // Meanwhile, neither the old owners nor the new ones get a permission that is only meant for the other.
         fs::fchmod(&self.fd, Mode::from_raw_mode(old.mode & new.mode)).map_err(fault)?;
         fs::fchown(&self.fd, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
         fs::fchmod(&self.fd, Mode::from_raw_mode(new.mode)).map_err(fault)?;
@@ -144,7 +145,7 @@ fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenDirect
 
     // Reopen the last directory: `O_PATH` descriptors can't be read or synced.
     let fd = fs::openat(&fd, ".", DIRECTORY, Mode::empty()).map_err(fault)?;
-    Ok(Some(OpenDirectory { fd, made }))
+    Ok(Some(OpenDirectory { fd, created_directories: made }))
 }
 
 fn kind(directory: &OwnedFd, name: &str) -> Option<FileType> {
@@ -180,13 +181,13 @@ pub(super) fn set_attributes(
     let fault = |error| system_error(&format!("creating the directory {name}"), error);
     let stat = fs::fstat(directory).map_err(fault)?;
 
-    let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
+    let is_owned_by_engine = stat.st_uid == rustix::process::geteuid().as_raw();
     // The mask leaves out the set-group-ID bit, which the directory may have inherited from its parent.
     let is_private = stat.st_mode & 0o5777 == 0o700;
     let mut entries = Dir::read_from(directory).map_err(fault)?;
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
-    if !is_ours || !is_private || !is_empty {
+    if !is_owned_by_engine || !is_private || !is_empty {
         let reason =
             format!("the directory {name} was replaced by another process while it was being created");
         return Err(FileFailure::new(FileCode::PathRefused, reason));

@@ -22,7 +22,11 @@ pub(super) struct XattrFailure {
 }
 
 /// Gives `to` the extended attributes of `from`. Does nothing if the file system has none.
-pub(super) fn copy(from: &OwnedFd, to: &OwnedFd, has_same_owner: bool) -> Result<(), XattrFailure> {
+pub(super) fn copy_attributes(
+    from: &OwnedFd,
+    to: &OwnedFd,
+    has_same_owner: bool,
+) -> Result<(), XattrFailure> {
     let failed = |name: &[u8], error| XattrFailure {
         name: String::from_utf8_lossy(name).escape_debug().to_string(),
         error,

@@ -195,11 +195,11 @@ pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
     let mut swept = 0;
     for name in names {
         let Ok(stat) = fs::statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
-        let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
+        let is_owned_by_engine = stat.st_uid == rustix::process::geteuid().as_raw();
 
         let is_removed = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => fs::unlinkat(&directory, &name, AtFlags::empty()).is_ok(),
-            FileType::Directory if is_ours && is_candidate_directory(name.to_bytes()) => {
+            FileType::Directory if is_owned_by_engine && is_candidate_directory(name.to_bytes()) => {
                 std::fs::remove_dir_all(format!("{}/{}", path.directory(), name.to_string_lossy())).is_ok()
             }
             _ => false,
@@ -214,7 +214,7 @@ const NAME_TRIES: usize = 16;
 /// Number of threads that sync files in parallel.
 const SYNCED_AT_ONCE: usize = 4;
 /// Maximum number of bytes of the target's name to include in the temporary name.
-const NAME_KEPT: usize = 200;
+const MAX_TARGET_NAME_BYTES: usize = 200;
 
 /// A temporary file that isn't synced yet. It must be synced before it replaces the target.
 #[derive(Debug)]
@@ -255,7 +255,7 @@ impl UnsyncedFile {
         if let Some(old) = ExistingFile::open(directory, path.name())? {
             let has_same_owner =
                 old.attributes.user == attributes.user && old.attributes.group == attributes.group;
-            let copied = extended::copy(&old.fd, &staged.fd, has_same_owner);
+            let copied = extended::copy_attributes(&old.fd, &staged.fd, has_same_owner);
             copied.map_err(|extended::XattrFailure { name, error }| {
                 system_error(&format!("keeping the extended attribute {name} of {path}"), error)
             })?;
@@ -276,7 +276,7 @@ impl UnsyncedFile {
     }
 
     /// Creates the target without syncing it, for a file that needn't survive a crash.
-    pub(crate) fn reveal(self) -> Result<(), FileFailure> {
+    pub(crate) fn replace_without_sync(self) -> Result<(), FileFailure> {
         self.0.replace()
     }
 
@@ -300,16 +300,16 @@ pub(crate) fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileF
     let own = batches.next().unwrap_or_default();
 
     let synced: Vec<Result<(), Errno>> = std::thread::scope(|scope| {
-        let mut others = Vec::new();
+        let mut threads = Vec::new();
         for batch in batches {
             let thread = std::thread::Builder::new().name("sync".to_owned());
             // If no thread can be started, sync in this one.
             let started = thread.spawn_scoped(scope, move || flush(batch)).map_err(|_| flush(batch));
-            others.push((batch.len(), started));
+            threads.push((batch.len(), started));
         }
 
         let mut synced = flush(own);
-        for (count, started) in others {
+        for (count, started) in threads {
             let results = match started {
                 // Files of a thread that panicked count as failed.
                 Ok(thread) => thread.join().unwrap_or_else(|_| vec![Err(Errno::IO); count]),
@@ -368,7 +368,7 @@ impl StagedFile {
     /// # Errors
     /// If the rename fails. The target is then unchanged.
     pub(crate) fn replace(mut self) -> Result<(), FileFailure> {
-        let name = self.named().map_err(|error| self.fault(error))?;
+        let name = self.ensure_name().map_err(|error| self.fault(error))?;
         match fs::renameat(&*self.directory, &name, &*self.directory, &self.target) {
             Ok(()) => {
                 self.temporary = None;
@@ -408,7 +408,7 @@ impl StagedFile {
     }
 
     /// The temporary file's name. A file without a name gets one.
-    fn named(&mut self) -> Result<String, Errno> {
+    fn ensure_name(&mut self) -> Result<String, Errno> {
         if let Some(name) = &self.temporary {
             return Ok(name.clone());
         }
@@ -444,7 +444,7 @@ impl Drop for StagedFile {
 }
 
 pub(super) fn temporary_name(target: &str) -> String {
-    let (kept, _) = target.split_at(target.floor_char_boundary(NAME_KEPT));
+    let (kept, _) = target.split_at(target.floor_char_boundary(MAX_TARGET_NAME_BYTES));
     format!(".{kept}.qm-{:08x}", rand::random::<u32>())
 }
 

@@ -14,7 +14,9 @@ use std::fmt;
 
 pub(crate) use accounts::Accounts;
 pub(crate) use backup::{backup_path, chunks};
-pub(crate) use candidates::{CandidateDirectory, directories_between, first_entry, missing_directories};
+pub(crate) use candidates::{
+    CandidateDirectory, directories_between, first_path_in_existing_directory, missing_directories,
+};
 pub(crate) use directory::{DirectoryCache, OpenDirectory};
 pub(crate) use file::{
     ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,

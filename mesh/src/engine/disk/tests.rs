@@ -128,11 +128,11 @@ fn missing_directories_are_made_with_their_owner_and_mode() {
     let directory = OpenDirectory::open_or_make(&path, mine(0o750)).unwrap();
     let root = fs::canonicalize(place.0.path()).unwrap();
     let made: Vec<String> = ["a", "a/b"].map(|rest| root.join(rest).to_str().unwrap().to_owned()).into();
-    assert_eq!(directory.made, made);
+    assert_eq!(directory.created_directories, made);
     for rest in ["a", "a/b"] {
         assert_eq!(mode(&place.path(rest)), 0o750);
     }
-    assert_eq!(OpenDirectory::open_or_make(&path, mine(0o750)).unwrap().made, [""; 0]);
+    assert_eq!(OpenDirectory::open_or_make(&path, mine(0o750)).unwrap().created_directories, [""; 0]);
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn a_unit_is_told_once_and_a_restart_makes_its_reload_needless() {
         command("/c"),
     ];
     assert_eq!(
-        in_order(&pending),
+        merge_and_order_actions(&pending),
         [restart("a.service", false), restart("c.service", false), reload("b.service", true), command("/c"),]
     );
 }

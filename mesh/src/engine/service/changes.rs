@@ -34,7 +34,7 @@ impl Engine {
     ) -> Result<(Turn, bool), DatabaseError> {
         let module = module.to_owned();
         let programs =
-            self.on_disk(move |_, writer| Ok(programs_of(&module, plan.as_deref(), writer.database())));
+            self.with_writer(move |_, writer| Ok(programs_of(&module, plan.as_deref(), writer.database())));
         let programs = programs.await?;
 
         let has_validators = programs.iter().any(QueueName::is_validator);
@@ -62,21 +62,21 @@ impl Engine {
         request.stopped_units = self.stopped_units(Arc::clone(&plan)).await?;
 
         let engine = Arc::clone(self);
-        let placed = self.on_disk(move |_, writer| {
-            let is_current = engine.refresh(writer, &mut request);
+        let placed = self.with_writer(move |_, writer| {
+            let is_current = engine.update_request_plans(writer, &mut request);
             if !is_current {
                 return Ok(None);
             }
 
             let module = &request.plan.module;
-            let files = engine.replacing(writer, module, |writer| writer.write(&request))?;
+            let files = engine.change_remembering_secrets(writer, module, |writer| writer.write(&request))?;
             let has_removed = engine.note_removals(writer);
 
             // This is part of the same operation, so that the module never seems to be gone without it.
             if has_removed && !request.plan.exists {
                 engine.set_objection(module, objection);
             }
-            Ok(Some((files, has_removed, request.is_forced)))
+            Ok(Some((files, has_removed, request.overrides_validation)))
         });
         let Some((files, has_removed, is_rollback)) = placed.await? else { return Ok(None) };
         turn.release_validators();
@@ -86,12 +86,12 @@ impl Engine {
         }
         // Removals have their own entries in the log.
         for file in files.iter().filter(|_| kind != RequestKind::Removal) {
-            log(module, file);
+            log_file_result(module, file);
         }
 
         let has_changed = has_removed || files.iter().any(|file| file.action.is_some_and(Action::is_change));
         if has_changed {
-            self.revive_units(&plan, is_rollback).await?;
+            self.queue_dead_unit_actions(&plan, is_rollback).await?;
         }
         let programs = self.run_pending(&turn, module, (!has_changed).then_some(module_turn.since)).await;
 
@@ -103,14 +103,14 @@ impl Engine {
 
     /// Gives a request the latest plans, and tells it whether it is a rollback. Returns false if its own plan
     /// has changed since it was found; its files may then already have been removed.
-    pub(super) fn refresh(&self, writer: &FileWriter, request: &mut ModuleRequest) -> bool {
+    pub(super) fn update_request_plans(&self, writer: &FileWriter, request: &mut ModuleRequest) -> bool {
         let Some(latest) = self.plans.borrow().clone() else { return false };
         let module = &request.plan.module;
-        let may_remove = !latest.is_old || request.kind != RequestKind::Removal;
+        let may_remove = !latest.is_saved_copy || request.kind != RequestKind::Removal;
         let is_current = may_remove && latest.get(module) == request.plans.get(module);
 
         if request.kind == RequestKind::Write {
-            request.is_forced = writer.database().change_of(module).is_rollback_due;
+            request.overrides_validation = writer.database().change_of(module).is_rollback_due;
         }
         if is_current {
             request.plans = latest;
@@ -119,7 +119,7 @@ impl Engine {
     }
 }
 
-fn log(module: &str, file: &FileReply) {
+fn log_file_result(module: &str, file: &FileReply) {
     let path = &file.path;
     match (&file.err, file.action) {
         (Some(error), _) => {

@@ -32,9 +32,9 @@ impl Engine {
         self: &Arc<Self>,
         mut request: ModuleRequest,
     ) -> Result<(ModuleRequest, Option<Objection>), DatabaseError> {
-        let staged = self.on_disk(move |engine, writer| {
+        let staged = self.with_writer(move |engine, writer| {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
-            let is_current = engine.refresh(writer, &mut request);
+            let is_current = engine.update_request_plans(writer, &mut request);
             let candidates =
                 if is_current { writer.candidates(&mut request)? } else { CandidateSet::default() };
             Ok((request, candidates))
@@ -47,11 +47,11 @@ impl Engine {
 
         let mut remaining = candidates.validations.iter();
         while let Some(validation) = remaining.next() {
-            let Err(failure) = self.judge(&request, validation, &candidates).await else { continue };
+            let Err(failure) = self.validate_file(&request, validation, &candidates).await else { continue };
             let subject = &validation.subject;
 
             // One failure holds back all files, so the other commands needn't run.
-            if request.is_forced {
+            if request.overrides_validation {
                 let module = &request.plan.module;
                 tracing::warn!(module, path = %subject, error = %failure, "validation failed for a rollback \
                     or removal, which is applied anyway");
@@ -74,12 +74,12 @@ impl Engine {
 
     /// Asks a command again, now that the change has happened. If it can't be asked, its objection stands.
     pub(super) async fn still_objects(&self, objection: &Objection) -> bool {
-        let asked = self.ask(&objection.validation, &objection.deletions).await;
+        let asked = self.run_validator(&objection.validation, &objection.deletions).await;
         !matches!(asked, Ok(None))
     }
 
     /// Runs a `validate` command for these changes. Returns its failure, if any.
-    async fn ask(
+    async fn run_validator(
         &self,
         validation: &Validation,
         changes: &[Candidate],
@@ -93,17 +93,17 @@ impl Engine {
         Ok(self.runner.command(&validation.command(), input, CommandKind::Validate).await.err())
     }
 
-    async fn judge(
+    async fn validate_file(
         self: &Arc<Self>,
         request: &ModuleRequest,
         validation: &Validation,
         all: &CandidateSet,
     ) -> Result<(), FileFailure> {
-        let Some(mut failure) = self.ask(validation, &all.files).await? else { return Ok(()) };
+        let Some(mut failure) = self.run_validator(validation, &all.files).await? else { return Ok(()) };
 
         // It must be possible to delete a file that has become invalid, such as the unit of a missing program.
         let fails_without_change =
-            validation.reads_deleted_file() && self.ask(validation, &[]).await?.is_some();
+            validation.reads_deleted_file() && self.run_validator(validation, &[]).await?.is_some();
         if fails_without_change {
             return Ok(());
         }
@@ -115,8 +115,9 @@ impl Engine {
         }
 
         let secrets = request.files.iter().filter(|file| file.sensitive);
-        let secrets = secrets.map(|file| PrivateText { content: file.content.clone(), is_own: true });
-        let reason = self.describe(&request.plan.module, failure, secrets.collect()).await;
+        let secrets =
+            secrets.map(|file| PrivateText { content: file.content.clone(), is_of_same_module: true });
+        let reason = self.describe_failure(&request.plan.module, failure, secrets.collect()).await;
         let program = validation.words.first().map_or("", String::as_str);
         // By this code, the client tells the rejected file from those that are only held back.
         Err(FileFailure::new(FileCode::Other, format!("validation with {program} failed: {reason}")))
@@ -135,7 +136,7 @@ impl Engine {
     }
 
     /// Changes the files of a module, and remembers the secrets that they had.
-    pub(super) fn replacing<T>(
+    pub(super) fn change_remembering_secrets<T>(
         &self,
         writer: &mut FileWriter,
         module: &str,
@@ -143,7 +144,7 @@ impl Engine {
     ) -> T {
         let before = own_private_texts(writer.database(), module);
         let result = change(writer);
-        self.replaced.lock().keep(writer.database(), module, before);
+        self.replaced_texts.lock().keep(writer.database(), module, before);
         result
     }
 
@@ -156,17 +157,18 @@ impl Engine {
     ) -> Result<(), ActionError> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
-        let private = self.on_disk(move |_, writer| Ok(own_private_texts(writer.database(), &name))).await?;
+        let private =
+            self.with_writer(move |_, writer| Ok(own_private_texts(writer.database(), &name))).await?;
 
         match self.runner.command(words, Stdio::null(), kind).await {
             Ok(()) => Ok(()),
-            Err(failure) => Err(ActionError::Failed(self.describe(module, failure, private).await)),
+            Err(failure) => Err(ActionError::Failed(self.describe_failure(module, failure, private).await)),
         }
     }
 
     /// Returns the reason of a failure with its masked output. `private` are texts with secrets besides those
     /// that are on disk now.
-    async fn describe(
+    async fn describe_failure(
         self: &Arc<Self>,
         module: &str,
         failure: CommandFailure,
@@ -181,9 +183,9 @@ impl Engine {
         let files = plan.iter().flat_map(|plan| plan.files.iter().flatten());
         let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
 
-        private.extend(self.replaced.lock().of(module));
+        private.extend(self.replaced_texts.lock().of(module));
         let module = module.to_owned();
-        let shown = self.on_disk(move |_, writer| {
+        let shown = self.with_writer(move |_, writer| {
             let added = add_private_texts(writer.database(), &module, &mut private);
             Ok(added.map(|()| masked(&stderr, &private, &paths)).map_err(|failure| failure.reason))
         });
@@ -212,16 +214,14 @@ fn add_private_texts(
     Ok(())
 }
 
-/// The files of a module that have secrets. [`Engine::describe`] reports those that can't be read.
+/// The files of a module that have secrets. [`Engine::describe_failure`] reports those that can't be read.
 fn own_private_texts(database: &EngineDatabase, module: &str) -> Vec<PrivateText> {
     let files = database.files().filter(|(_, record)| record.is_private && record.module == module);
     files.filter_map(|(path, _)| read_private(path, true).ok()?).collect()
 }
 
-/// `is_own` means that the file belongs to the command's module. Short words are only masked for such files,
-/// because those of other modules would mostly match by chance.
-fn read_private(path: &FilePath, is_own: bool) -> Result<Option<PrivateText>, FileFailure> {
+fn read_private(path: &FilePath, is_of_same_module: bool) -> Result<Option<PrivateText>, FileFailure> {
     let Some(directory) = OpenDirectory::open(path)? else { return Ok(None) };
     let Some(file) = ExistingFile::open(&directory, path.name())? else { return Ok(None) };
-    Ok(Some(PrivateText { content: file.read(path.name())?, is_own }))
+    Ok(Some(PrivateText { content: file.read(path.name())?, is_of_same_module }))
 }

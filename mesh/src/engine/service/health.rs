@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
 
 use super::Engine;
 use crate::engine::database::{DatabaseError, PendingAction};
-use crate::engine::program::{CommandKind, completes, in_order};
+use crate::engine::program::{CommandKind, completes, merge_and_order_actions};
 
 impl Engine {
     /// The units and the command come from the engine's own copy of the plan.
@@ -20,7 +20,7 @@ impl Engine {
             || Failure::new(RequestCode::UnknownModule, "the module is not assigned to this machine");
         let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
         let plan = self.plan(module).ok_or_else(unknown)?;
-        let actions = in_order(&plan.actions().cloned().collect::<Vec<_>>());
+        let actions = merge_and_order_actions(&plan.actions().cloned().collect::<Vec<_>>());
 
         let units = &self.runner.units;
         let before = units.activity.of(&actions);
@@ -38,7 +38,7 @@ impl Engine {
             self.observe_unit(module, action, &mut observed).await.map_err(internal)?;
         }
 
-        let pending = self.on_disk(|_, writer| Ok(writer.database().all_pending().collect::<Vec<_>>()));
+        let pending = self.with_writer(|_, writer| Ok(writer.database().all_pending().collect::<Vec<_>>()));
         let pending = pending.await.map_err(internal)?;
         let own: Vec<_> =
             pending.iter().filter(|one| one.module == module).map(|one| one.action.clone()).collect();
@@ -51,7 +51,7 @@ impl Engine {
         observed.actions = Some(after.begun);
 
         if !observed.is_unreadable && self.postponed.lock().remove(module) {
-            self.catch_up(module.to_owned());
+            self.spawn_outstanding_work(module.to_owned());
         }
         Ok(observed)
     }

@@ -69,7 +69,7 @@ impl Engine {
         edit: fn(u32) -> u32,
     ) -> Result<u32, DatabaseError> {
         let (module, words) = (module.to_owned(), words.to_vec());
-        self.on_disk(move |_, writer| {
+        self.with_writer(move |_, writer| {
             let mut started = writer.database().change_of(&module).started;
             let earlier = started.iter().find(|one| one.words == words && one.number == number);
             let starts = edit(earlier.map_or(0, |one| one.starts));

@@ -14,7 +14,7 @@ use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, UnitRecord};
 use crate::engine::plan::EnginePlan;
-use crate::engine::program::{ActionError, in_order};
+use crate::engine::program::{ActionError, merge_and_order_actions};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
 
 impl Engine {
@@ -66,15 +66,15 @@ impl Engine {
             // The result is in the database, where the next attempt of the action finds it.
             let _ = task.await;
             engine.slow_jobs.lock().remove(&unit);
-            engine.catch_up_pending().await;
+            engine.spawn_all_pending_actions().await;
         });
         Attempt::Waiting
     }
 
     /// Lets the pending actions of all modules find the result of a job.
-    pub(super) async fn catch_up_pending(self: &Arc<Self>) {
-        for module in or_logged(self.on_disk(|_, writer| Ok(modules_with_pending(writer))).await) {
-            self.catch_up(module);
+    pub(super) async fn spawn_all_pending_actions(self: &Arc<Self>) {
+        for module in or_logged(self.with_writer(|_, writer| Ok(modules_with_pending(writer))).await) {
+            self.spawn_outstanding_work(module);
         }
     }
 
@@ -109,7 +109,7 @@ impl Engine {
             save: &|record| {
                 let (engine, unit) = (Arc::clone(&self), unit.clone());
                 Box::pin(async move {
-                    engine.on_disk(move |_, writer| writer.store.set_unit(&unit, record)).await
+                    engine.with_writer(move |_, writer| writer.store.set_unit(&unit, record)).await
                 })
             },
             slow: &slow,
@@ -122,7 +122,7 @@ impl Engine {
     /// A unit that the engine stops is no longer expected to run, and must not be retried.
     async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), DatabaseError> {
         let unit = unit.to_owned();
-        self.on_disk(move |_, writer| {
+        self.with_writer(move |_, writer| {
             let record =
                 UnitRecord { expected: BTreeMap::new(), watch: None, ..writer.database().unit(&unit) };
             writer.store.set_unit(&unit, record)
@@ -136,7 +136,7 @@ impl Engine {
 
     pub(super) async fn unit_record(self: &Arc<Self>, unit: &str) -> Result<UnitRecord, DatabaseError> {
         let unit = unit.to_owned();
-        self.on_disk(move |_, writer| Ok(writer.database().unit(&unit))).await
+        self.with_writer(move |_, writer| Ok(writer.database().unit(&unit))).await
     }
 
     /// The record of a unit as it counts for a module. A failed reload only fails the modules that asked for it.
@@ -166,7 +166,7 @@ impl Engine {
         }
 
         let unit = unit.to_owned();
-        self.on_disk(move |_, writer| {
+        self.with_writer(move |_, writer| {
             let mut record = writer.database().unit(&unit);
             if record.job.is_some() {
                 return Ok(());
@@ -191,15 +191,19 @@ impl Engine {
         is_rollback: bool,
     ) -> Result<Vec<(OnChange, String)>, DatabaseError> {
         let mut dead = Vec::new();
-        for action in in_order(&plan.actions().cloned().collect::<Vec<_>>()) {
+        for action in merge_and_order_actions(&plan.actions().cloned().collect::<Vec<_>>()) {
             let Some(unit) = action.unit().map(full_unit_name) else { continue };
             if self.has_slow_job(&unit) {
                 continue;
             }
 
             let old = self.unit_record_for(&unit, &plan.module).await?;
-            let found =
-                self.runner.units.find_dead(&unit, old.clone(), action.started_unit().is_some(), is_rollback);
+            let found = self.runner.units.find_dead_units(
+                &unit,
+                old.clone(),
+                action.started_unit().is_some(),
+                is_rollback,
+            );
             let Some(DeadUnits { reason, record }) = found.await else { continue };
 
             self.update_faults(&unit, old, record).await?;
@@ -209,7 +213,7 @@ impl Engine {
     }
 
     /// A unit that an earlier change has broken is started by the next one, whichever file that changes.
-    pub(super) async fn revive_units(
+    pub(super) async fn queue_dead_unit_actions(
         self: &Arc<Self>,
         plan: &EnginePlan,
         is_rollback: bool,
@@ -217,7 +221,7 @@ impl Engine {
         let module = plan.module.clone();
         let actions =
             self.dead_units(plan, is_rollback).await?.into_iter().map(|(action, _)| action).collect();
-        self.on_disk(move |_, writer| writer.add_pending(&module, actions)).await
+        self.with_writer(move |_, writer| writer.add_pending(&module, actions)).await
     }
 
     /// Reports the units that ran at first after their last change, but have failed since.

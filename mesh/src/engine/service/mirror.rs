@@ -3,8 +3,8 @@
 //! The engine removes the files of a module that has no plan, so an assignment that is invalid, or missing without
 //! a required signature, never takes the plan away.
 //!
-//! `SeenVersions` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
-//! on disk may be out of date, so no module is removed until the first snapshot from the broker is complete.
+//! The copy on disk may be out of date, so no module is removed until the first snapshot from the broker is
+//! complete.
 
 mod migrate;
 
@@ -26,20 +26,19 @@ use crate::broker::seen::SeenVersions;
 use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
-/// File name of the saved assignments in the state directory.
-const SAVED: &str = "mirror.json";
+const ASSIGNMENTS_FILE: &str = "mirror.json";
 /// File name of the record of seen assignments. It ensures that older ones are rejected after a restart.
-const SEEN: &str = "seen.json";
+const SEEN_VERSIONS_FILE: &str = "seen.json";
 /// The field of the saved assignments that has their version. No module's name contains a slash.
-const FORMAT: &str = "/format";
+const FORMAT_FIELD: &str = "/format";
 /// The field with the last [`Arrival`] of each module. It has the cause of a removal, which decides whether
 /// replaced files are brought back. That must still be known after a restart, even if the broker has lost it.
-const ARRIVALS: &str = "/arrivals";
+const ARRIVALS_FIELD: &str = "/arrivals";
 
 /// Refuses a state directory in which a newer version saved assignments.
 pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
-    format::check_file_up_to(format::MIRROR, &state.join(SAVED), FORMAT)?;
-    SeenVersions::check_format(&state.join(SEEN))
+    format::check_file_up_to(format::MIRROR, &state.join(ASSIGNMENTS_FILE), FORMAT_FIELD)?;
+    SeenVersions::check_format(&state.join(SEEN_VERSIONS_FILE))
 }
 
 #[derive(Debug, Clone)]
@@ -58,7 +57,7 @@ pub(super) struct MirrorSource {
 
 /// Follows the assignments and publishes changes. Never ends.
 pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), String> {
-    let seen_versions = SeenVersions::open(source.state.join(SEEN));
+    let seen_versions = SeenVersions::open(source.state.join(SEEN_VERSIONS_FILE));
     let mut watcher = AssignmentWatcher::new(
         source.connection.clone(),
         Some(&source.node),
@@ -101,7 +100,7 @@ struct AssignmentMirror {
 
 impl AssignmentMirror {
     fn open(source: MirrorSource, seen_versions: SeenVersions) -> Self {
-        let text = std::fs::read(source.state.join(SAVED)).unwrap_or_else(|_| b"{}".to_vec());
+        let text = std::fs::read(source.state.join(ASSIGNMENTS_FILE)).unwrap_or_else(|_| b"{}".to_vec());
         let saved = parse_saved(&text);
         let arrivals = parse_arrivals(&text).unwrap_or_else(|| migrate::arrivals(&saved));
         if !source.pins.is_empty() {
@@ -131,7 +130,7 @@ impl AssignmentMirror {
         if self.source.sender.borrow().is_none() && !self.declared.is_empty() {
             let mut saved = self.plans();
             // The copy may be out of date, so the engine removes no module because of it.
-            saved.is_old = true;
+            saved.is_saved_copy = true;
             self.source.sender.send_replace(Some(Arc::new(saved)));
         }
     }
@@ -203,11 +202,11 @@ impl AssignmentMirror {
     fn save(&self) {
         let mut rows: BTreeMap<_, _> =
             self.saved.iter().map(|(module, saved)| (module.as_str(), json!(saved))).collect();
-        rows.insert(FORMAT, json!(format::MIRROR));
-        rows.insert(ARRIVALS, json!(self.arrivals));
+        rows.insert(FORMAT_FIELD, json!(format::MIRROR));
+        rows.insert(ARRIVALS_FIELD, json!(self.arrivals));
 
         let saved = serde_json::to_vec(&rows).unwrap_or_default();
-        if let Err(error) = durable::replace(&self.source.state.join(SAVED), &saved) {
+        if let Err(error) = durable::replace(&self.source.state.join(ASSIGNMENTS_FILE), &saved) {
             tracing::warn!(%error, "could not save the local copy of this machine's module assignments");
         }
     }
@@ -243,7 +242,7 @@ fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
 /// Returns `None` for formats 1 and 2, which have no arrivals, and for a damaged file.
 fn parse_arrivals(text: &[u8]) -> Option<BTreeMap<String, Arrival>> {
     let mut rows: BTreeMap<String, serde_json::Value> = serde_json::from_slice(text).ok()?;
-    serde_json::from_value(rows.remove(ARRIVALS)?).ok()
+    serde_json::from_value(rows.remove(ARRIVALS_FIELD)?).ok()
 }
 
 #[cfg(test)]
@@ -254,7 +253,9 @@ mod tests {
 
     #[test]
     fn format_3_keeps_the_cause_of_a_removal() {
-        let sample = quartermaster_test_support::repository().join("tests/upgrades/stored/next").join(SAVED);
+        let sample = quartermaster_test_support::repository()
+            .join("tests/upgrades/stored/next")
+            .join(ASSIGNMENTS_FILE);
         let text = std::fs::read(&sample).unwrap();
         let arrivals = parse_arrivals(&text).unwrap();
 

@@ -2,7 +2,7 @@
 //! declared, and writes its status.
 //!
 //! The client sends the contents of files. A request is only carried out if it matches the engine's own plan of the
-//! module. All work on files and on the database goes through `Engine::on_disk`, one operation at a time. Start
+//! module. All work on files and on the database goes through `Engine::with_writer`, one operation at a time. Start
 //! reading at `Engine::write_files`, and go on to `Engine::carry_out`.
 //!
 //! The action for a changed file is pending in the database until it has run.
@@ -85,8 +85,8 @@ struct Engine {
     metrics: Option<EngineMetrics>,
     writes: Semaphore,
     queues: Queues,
-    /// The modules for which a task of `Engine::catch_up` waits for its turn.
-    catching_up: Mutex<BTreeSet<String>>,
+    /// The modules for which a task of `Engine::spawn_outstanding_work` waits for its turn.
+    queued_modules: Mutex<BTreeSet<String>>,
     /// By module: when the notice of its next write began to wait.
     announced_at: Mutex<BTreeMap<String, Instant>>,
     objections: Mutex<Objections>,
@@ -100,7 +100,7 @@ struct Engine {
     is_ending: Arc<AtomicBool>,
     /// The modules with an action that waits until systemd responds again.
     postponed: Mutex<BTreeSet<String>>,
-    replaced: Mutex<ReplacedTexts>,
+    replaced_texts: Mutex<ReplacedTexts>,
     /// Why the database couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
     /// Dropped last. Signals that the database is closed.
@@ -109,7 +109,7 @@ struct Engine {
 
 impl Engine {
     /// Runs a blocking operation on files in a separate thread.
-    async fn on_disk<T: Send + 'static>(
+    async fn with_writer<T: Send + 'static>(
         self: &Arc<Self>,
         act: impl FnOnce(&Self, &mut FileWriter) -> Result<T, DatabaseError> + Send + 'static,
     ) -> Result<T, DatabaseError> {
@@ -174,7 +174,7 @@ impl Engine {
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
-        let mut written = result.ok_or_else(outdated)?;
+        let mut written = result.ok_or_else(plan_changed_failure)?;
 
         if written.programs.is_empty() {
             written.programs = self.late_failures(&plan).await;
@@ -221,7 +221,7 @@ impl Engine {
         loop {
             self.status_changed.notified().await;
 
-            let status = self.on_disk(|engine, writer| {
+            let status = self.with_writer(|engine, writer| {
                 let mut status = engine.status.lock().clone();
                 status.refresh(writer.database(), engine.plans.borrow().as_deref());
                 Ok(Some(status))
@@ -262,6 +262,6 @@ fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
 }
 
 /// The reply to a request whose plan was replaced while it waited.
-fn outdated() -> Failure<RequestCode> {
+fn plan_changed_failure() -> Failure<RequestCode> {
     Failure::new(RequestCode::Behind, "the module's assignment has just changed")
 }

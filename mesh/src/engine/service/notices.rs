@@ -13,16 +13,14 @@ use quartermaster_mesh_proto::engine_socket::{
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
-use super::{Engine, outdated};
+use super::{Engine, plan_changed_failure};
 use crate::engine::database::DatabaseError;
-use crate::engine::rollback::Announced;
+use crate::engine::rollback::AnnouncedRevision;
 use crate::engine::writer::ModuleRequest;
 
 impl Engine {
     pub(super) async fn notice(self: Arc<Self>, notice: RevisionNotice) -> Body {
         let result = self.follow_revision(notice).await;
-        // The engine may put a directory in front of all paths (`--prefix`), of which the client knows
-        // nothing.
         self.reply_without_prefix(result)
     }
 
@@ -44,7 +42,7 @@ impl Engine {
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
         let is_plan_rolled_back = values.is_none() && plans.cause(&module) == ChangeCause::Rollback;
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
-        let announced = Announced {
+        let announced = AnnouncedRevision {
             revision,
             inputs: inputs.map(|inputs| RevisionId { values: Some(inputs), ..revision }),
             is_rollback: is_rollback || is_plan_rolled_back,
@@ -55,17 +53,17 @@ impl Engine {
         let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
 
         let turn = self.module_turn(&module).await;
-        let entered = self.on_disk(move |engine, writer| {
+        let entered = self.with_writer(move |engine, writer| {
             // The plan may have changed while this waited, and its files may be gone already.
-            let is_current = engine.refresh(writer, &mut request);
+            let is_current = engine.update_request_plans(writer, &mut request);
             if !is_current {
                 return Ok(None);
             }
 
-            writer.follow(&request.plan.module, announced)?;
+            writer.note_announced_revision(&request.plan.module, announced)?;
             Ok(Some(request))
         });
-        let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;
+        let request = entered.await.map_err(internal)?.ok_or_else(plan_changed_failure)?;
 
         if !is_blocked {
             self.announced_at.lock().insert(module.clone(), turn.since);
@@ -73,17 +71,18 @@ impl Engine {
 
         let mut written = Written::default();
         if is_blocked && (announced.is_rollback || announced.is_input_rollback) {
-            written = self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(outdated)?;
+            written =
+                self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(plan_changed_failure)?;
         }
 
         // After a failure, the old checkpoint stays for the next attempt.
         let begins_checkpoint = is_blocked && written.files.iter().all(|file| file.err.is_none());
-        let finished = self.on_disk(move |_, writer| {
+        let finished = self.with_writer(move |_, writer| {
             if begins_checkpoint {
-                writer.keep_files(&module, announced)?;
+                writer.checkpoint_blocked_revision(&module, announced)?;
             }
             // Checkpoints that were dropped may have left copies of large files.
-            writer.store.sweep_large();
+            writer.store.remove_unused_large_copies();
             Ok(())
         });
         finished.await.map_err(internal)?;

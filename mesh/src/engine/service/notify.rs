@@ -18,7 +18,7 @@ use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, PendingAction};
 use crate::engine::plan::{DeclaredFile, EnginePlan};
-use crate::engine::program::{ActionError, completes, in_order};
+use crate::engine::program::{ActionError, completes, merge_and_order_actions};
 
 /// What has become of a pending action.
 pub(super) enum Attempt {
@@ -61,9 +61,9 @@ impl Engine {
 
         let mut reports = Vec::new();
         let mut completed = Vec::new();
-        // `in_order` combines the actions on a unit: a restart replaces its reload, for example. So one run
-        // `completes` several. An action that was skipped counts as completed too.
-        for action in in_order(&actions) {
+        // One run can complete several pending actions, because a restart of a unit replaces its reload. An
+        // action that was skipped counts as completed too.
+        for action in merge_and_order_actions(&actions) {
             let covered: Vec<_> =
                 pending.iter().filter(|one| completes(&action, &one.action)).cloned().collect();
             let number = covered.iter().map(|one| one.number).max().unwrap_or_default();
@@ -106,9 +106,9 @@ impl Engine {
     }
 
     async fn complete(self: &Arc<Self>, module: &str, completed: Vec<PendingAction>) {
-        let recorded = self.on_disk(move |engine, writer| {
+        let recorded = self.with_writer(move |engine, writer| {
             writer.complete(completed)?;
-            engine.replaced.lock().forget_notified(writer.database());
+            engine.replaced_texts.lock().forget_notified(writer.database());
             Ok(())
         });
         if let Err(error) = recorded.await {
@@ -135,7 +135,7 @@ impl Engine {
     /// The pending actions of a module, after they have been corrected by its current plan.
     async fn planned_pending(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
-        let pending = self.on_disk(move |engine, writer| {
+        let pending = self.with_writer(move |engine, writer| {
             if let Some(plan) = engine.plan(&module) {
                 writer.follow_plan(&plan)?;
             }
@@ -144,7 +144,7 @@ impl Engine {
             engine.failed_actions.lock().retain(|(owner, action), _| {
                 *owner != module || pending.iter().any(|one| completes(action, &one.action))
             });
-            engine.replaced.lock().forget_notified(writer.database());
+            engine.replaced_texts.lock().forget_notified(writer.database());
             Ok(pending)
         });
         or_logged(pending.await)
@@ -152,7 +152,7 @@ impl Engine {
 
     pub(super) async fn pending_of(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
-        or_logged(self.on_disk(move |_, writer| Ok(writer.database().pending_of(&module))).await)
+        or_logged(self.with_writer(move |_, writer| Ok(writer.database().pending_of(&module))).await)
     }
 
     /// Retries the pending actions of all modules, at once and then periodically.
@@ -160,11 +160,11 @@ impl Engine {
         let mut modules = self.pending_at_start.clone();
         loop {
             for module in modules {
-                self.catch_up(module);
+                self.spawn_outstanding_work(module);
             }
 
             tokio::time::sleep(RETRY_INTERVAL).await;
-            let pending = self.on_disk(|_, writer| Ok(modules_with_pending(writer)));
+            let pending = self.with_writer(|_, writer| Ok(modules_with_pending(writer)));
             modules = or_logged(pending.await);
         }
     }
@@ -183,8 +183,8 @@ impl Engine {
         let is_planned = !is_loaded || plan.is_some_and(|found| may_have_action(&found, action));
 
         let mut failed_at = None;
-        // The engine's own actions, such as `daemon-reload`, also have the form of commands.
-        // `planned_command` only returns those that came from a plan.
+        // The engine's own actions, such as `daemon-reload`, also have the form of commands, but are not
+        // planned.
         let attempt = if let Some(words) = action.planned_command() {
             let recent = waiting_since.and_then(|since| self.recent_failure(module, action, since));
             if let Some((reason, at)) = recent {
@@ -250,7 +250,7 @@ impl Engine {
             return Ok(stopped);
         }
 
-        let units = self.on_disk(move |_, writer| {
+        let units = self.with_writer(move |_, writer| {
             let is_new = |file: &&DeclaredFile| {
                 writer
                     .database()

@@ -54,7 +54,7 @@ pub(super) fn programs_of(
     let paths = own.chain(declared().map(|file| &file.path));
     let mut histories: Vec<&FileHistory> = paths.filter_map(|path| database.history(path)).collect();
 
-    let deleted = database.unrecorded().filter_map(|path| database.leftover_original(path));
+    let deleted = database.paths_without_record().filter_map(|path| database.leftover_original(path));
     histories.extend(deleted.filter(|history| history.left_by.as_deref() == Some(module)));
     for earlier in database.checkpoints(module).iter().flat_map(|checkpoint| checkpoint.files.values()) {
         if let EarlierFile::Saved { file, .. } = earlier {
@@ -129,12 +129,12 @@ impl Tickets {
     fn admit(&mut self) {
         let running = self.open.iter().filter(|ticket| ticket.waiter.is_none());
         let mut taken: BTreeSet<_> = running.flat_map(|ticket| ticket.names.iter().cloned()).collect();
-        let mut of_older = BTreeSet::new();
+        let mut wanted_by_older = BTreeSet::new();
 
         for ticket in &mut self.open {
             let is_free = ticket.names.is_disjoint(&taken);
-            let is_oldest = ticket.names.is_disjoint(&of_older);
-            of_older.extend(ticket.names.iter().cloned());
+            let is_oldest = ticket.names.is_disjoint(&wanted_by_older);
+            wanted_by_older.extend(ticket.names.iter().cloned());
 
             if is_free || is_oldest {
                 taken.extend(ticket.names.iter().cloned());

@@ -19,8 +19,7 @@ use crate::engine::writer::{FileWriter, ModuleRequest};
 struct RemovalPass {
     /// The modules that have files to remove.
     modules: Vec<String>,
-    /// No unfinished change is left to undo.
-    is_settled: bool,
+    has_no_unfinished_change: bool,
 }
 
 impl Engine {
@@ -40,36 +39,37 @@ impl Engine {
     }
 
     /// The plans, unless they are a saved copy that may be out of date. That is no basis for removals.
-    fn latest(&self) -> Option<Arc<EnginePlans>> {
-        self.plans.borrow().clone().filter(|latest| !latest.is_old)
+    fn confirmed_plans(&self) -> Option<Arc<EnginePlans>> {
+        self.plans.borrow().clone().filter(|latest| !latest.is_saved_copy)
     }
 
     /// Starts the removals that are due. Returns false if there may be more to do later.
     async fn remove_undeclared(self: &Arc<Self>) -> bool {
-        let RemovalPass { modules, is_settled } = match self.on_disk(Self::find_removals).await {
-            Ok(pass) => pass,
-            Err(error) => {
-                let error = causes(&error);
-                tracing::error!(error, "could not remove files that are no longer in any module's plan");
-                *self.removal_error.lock() = Some(error);
-                return false;
-            }
-        };
+        let RemovalPass { modules, has_no_unfinished_change } =
+            match self.with_writer(Self::find_removals).await {
+                Ok(pass) => pass,
+                Err(error) => {
+                    let error = causes(&error);
+                    tracing::error!(error, "could not remove files that are no longer in any module's plan");
+                    *self.removal_error.lock() = Some(error);
+                    return false;
+                }
+            };
 
-        let is_done = modules.is_empty() && is_settled;
+        let is_done = modules.is_empty() && has_no_unfinished_change;
         if is_done {
             *self.removal_error.lock() = None;
         }
         for module in modules {
-            self.catch_up(module);
+            self.spawn_outstanding_work(module);
         }
         is_done
     }
 
     fn find_removals(&self, writer: &mut FileWriter) -> Result<RemovalPass, DatabaseError> {
-        let is_settled = writer.settle_all();
-        let Some(plans) = self.latest() else {
-            return Ok(RemovalPass { modules: Vec::new(), is_settled });
+        let has_no_unfinished_change = writer.undo_all_unfinished();
+        let Some(plans) = self.confirmed_plans() else {
+            return Ok(RemovalPass { modules: Vec::new(), has_no_unfinished_change });
         };
 
         // Modules that have left lose what was saved for rollbacks and, with `--keep-files`, their
@@ -77,21 +77,22 @@ impl Engine {
         writer.drop_checkpoints(&plans)?;
         writer.drop_rollbacks(&plans)?;
         writer.drop_notifications(&plans)?;
-        self.replaced.lock().forget_notified(writer.database());
+        self.replaced_texts.lock().forget_notified(writer.database());
         self.objections.lock().retain(|module, _| !plans.exists(module));
 
-        // This deletes the saved copies of large files to which the database no longer refers.
-        writer.store.sweep_large();
+        writer.store.remove_unused_large_copies();
         self.status_changed.notify_one();
 
-        // Abandoned files are no longer declared, and no write request is expected that would remove them.
-        Ok(RemovalPass { modules: writer.abandoned(&plans).into_keys().collect(), is_settled })
+        Ok(RemovalPass {
+            modules: writer.files_to_remove_without_request(&plans).into_keys().collect(),
+            has_no_unfinished_change,
+        })
     }
 
     /// Removes a module's abandoned files and runs its pending actions. That happens in a task of its own, so
     /// that a slow program delays no module of another one.
-    pub(super) fn catch_up(self: &Arc<Self>, module: String) {
-        let is_waiting_already = !self.catching_up.lock().insert(module.clone());
+    pub(super) fn spawn_outstanding_work(self: &Arc<Self>, module: String) {
+        let is_waiting_already = !self.queued_modules.lock().insert(module.clone());
         if is_waiting_already {
             return;
         }
@@ -113,11 +114,13 @@ impl Engine {
 
     async fn remove_and_notify(self: &Arc<Self>, module: &str) -> Result<(), DatabaseError> {
         let module_turn = self.module_turn(module).await;
-        self.catching_up.lock().remove(module);
+        self.queued_modules.lock().remove(module);
 
         let name = module.to_owned();
-        let removal = self.on_disk(move |engine, writer| {
-            let latest = engine.latest().filter(|latest| writer.abandoned(latest).contains_key(&name));
+        let removal = self.with_writer(move |engine, writer| {
+            let latest = engine
+                .confirmed_plans()
+                .filter(|latest| writer.files_to_remove_without_request(latest).contains_key(&name));
             Ok(latest.map(|latest| ModuleRequest::removal(latest, &name)))
         });
 
@@ -160,8 +163,8 @@ impl Engine {
 
     /// The modules that have a plan or aren't completely removed; `None` until that is known.
     pub(super) async fn remaining(self: &Arc<Self>) -> Option<RemainingModules> {
-        let found = self.on_disk(|engine, writer| {
-            let Some(plans) = engine.latest() else { return Ok(None) };
+        let found = self.with_writer(|engine, writer| {
+            let Some(plans) = engine.confirmed_plans() else { return Ok(None) };
             Ok(Some(engine.list_remaining(writer, &plans)))
         });
         or_logged(found.await)
@@ -179,7 +182,7 @@ impl Engine {
             format!("{} could not be removed: {why}", path.strip_prefix(&self.prefix).unwrap_or(path))
         };
 
-        for (module, paths) in writer.abandoned(plans) {
+        for (module, paths) in writer.files_to_remove_without_request(plans) {
             for path in paths {
                 let failure = writer.failed_removals.get(&path).map(|failure| failure.reason.clone());
                 let failure = failure.or_else(|| self.removal_error.lock().clone());

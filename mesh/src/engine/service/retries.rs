@@ -23,7 +23,7 @@ impl Engine {
     /// Never ends, and sleeps while no unit is watched.
     pub(super) async fn retry_units(self: &Arc<Self>) {
         loop {
-            let watched = self.on_disk(|_, writer| {
+            let watched = self.with_writer(|_, writer| {
                 let units = writer.database().units();
                 Ok(units.filter_map(|(unit, record)| Some((unit.clone(), record.watch.clone()?))).collect())
             });
@@ -58,7 +58,7 @@ impl Engine {
             save: &|record| {
                 let (engine, unit) = (Arc::clone(&self), unit.clone());
                 Box::pin(async move {
-                    let saved = engine.on_disk(move |_, writer| {
+                    let saved = engine.with_writer(move |_, writer| {
                         // The unit's module may have been unassigned meanwhile.
                         let is_watched = writer.database().unit(&unit).watch.is_some();
                         if is_watched { writer.store.set_unit(&unit, record) } else { Ok(()) }
@@ -70,7 +70,7 @@ impl Engine {
         };
 
         if retry.run().await.or_log("retry a unit") == Some(true) {
-            self.catch_up_pending().await;
+            self.spawn_all_pending_actions().await;
         }
         Ok(())
     }

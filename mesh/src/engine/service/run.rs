@@ -132,13 +132,13 @@ impl EngineError {
 /// A running engine, for health checks.
 #[derive(Debug, Clone)]
 pub struct RunningEngine {
-    overseer: SupervisorHandle,
+    supervisor: SupervisorHandle,
     plans: PlansReceiver,
 }
 
 impl RunningEngine {
     pub fn heartbeat(&self) -> Heartbeat {
-        self.overseer.heartbeat()
+        self.supervisor.heartbeat()
     }
 
     /// The number of declared modules, or `None` if the plans aren't loaded yet.
@@ -149,26 +149,26 @@ impl RunningEngine {
 
 /// Runs the engine on the current actix system until `stop` resolves.
 ///
-/// `begun` is called when the engine is listening. The NATS server may be unreachable.
+/// `on_started` is called when the engine is listening. The NATS server may be unreachable.
 pub async fn run(
     settings: EngineConfig,
-    begun: impl FnOnce(RunningEngine),
+    on_started: impl FnOnce(RunningEngine),
     stop: impl Future<Output = ()>,
 ) -> Result<(), EngineError> {
     let socket_path = settings.options.socket.clone();
     let PreparedEngine { tasks, plans, is_ending, closed } = prepare(settings).await?;
-    let overseer = tasks.supervise("engine");
+    let supervisor = tasks.supervise("engine");
     tracing::info!(socket = %socket_path.display(), "the engine is listening");
-    begun(RunningEngine { overseer: overseer.clone(), plans });
+    on_started(RunningEngine { supervisor: supervisor.clone(), plans });
 
     let ended = tokio::select! {
         () = stop => Ok(()),
-        ended = overseer.ended() => Err(EngineError::Fatal { why: ended.to_string() }),
+        ended = supervisor.ended() => Err(EngineError::Fatal { why: ended.to_string() }),
     };
 
     is_ending.store(true, Ordering::Relaxed);
-    overseer.stop(STOP_TIMEOUT).await;
-    drop(overseer);
+    supervisor.stop(STOP_TIMEOUT).await;
+    drop(supervisor);
 
     // Remove the socket, so that clients wait for the next engine.
     fs::remove_file(&socket_path).or_log("remove the socket");
@@ -227,7 +227,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         metrics,
         writes: Semaphore::new(MAX_WRITES),
         queues: Queues::default(),
-        catching_up: Mutex::default(),
+        queued_modules: Mutex::default(),
         announced_at: Mutex::default(),
         objections: Mutex::default(),
         failed_actions: Mutex::default(),
@@ -235,7 +235,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         job_ended: Notify::new(),
         is_ending: Arc::default(),
         postponed: Mutex::default(),
-        replaced: Mutex::default(),
+        replaced_texts: Mutex::default(),
         removal_error: Mutex::default(),
         _closing: closing,
     });
@@ -278,9 +278,8 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
 /// Removes the temporary files that an earlier run has left behind, and undoes the change in which it ended.
 fn remove_unfinished_files(writer: &mut FileWriter) -> Result<(), DatabaseError> {
     let swept = writer.sweep();
-    writer.settle_all();
-    // Candidates are the temporary files on which a module's `validate` command runs. The database lists them
-    // only so that `sweep` finds them.
+    writer.undo_all_unfinished();
+    // The database lists candidates only so that `sweep` finds them.
     writer.forget_candidates()?;
 
     if swept > 0 {

@@ -88,9 +88,7 @@ impl EngineStatus {
         }
     }
 
-    /// Lists what became of a file that a module no longer has. *Withdrawn* means that only the engine's part
-    /// was taken out of it. A file is *left* if the engine only gave it its first content, and its program
-    /// has changed it since.
+    /// Lists what became of a file that a module no longer has.
     pub(super) fn add_removed(&mut self, file: &RemovedFile) {
         let how = match &file.result {
             Ok(RemovalOutcome::Removed) => "removed".to_owned(),

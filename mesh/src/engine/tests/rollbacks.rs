@@ -6,7 +6,7 @@ use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
 
 use super::*;
 use crate::engine::database::{DatabaseChange, FileRecord};
-use crate::engine::program::in_order;
+use crate::engine::program::merge_and_order_actions;
 
 pub(super) const PACKAGED: &str = "[main]\nport=packaged-value\n";
 
@@ -299,12 +299,14 @@ impl Machine {
     /// The module waits, and then gets another revision.
     pub(super) fn wait_and_go_on(&mut self) {
         self.writer.begin_checkpoint("forge", Self::WAITING).unwrap();
-        self.writer.enter("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }, None).unwrap();
+        self.writer
+            .note_current_revision("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }, None)
+            .unwrap();
     }
 
     /// Returns the paths that have failed.
     pub(super) fn return_to_waiting(&mut self) -> Vec<String> {
-        self.writer.enter("forge", Self::WAITING, None).unwrap();
+        self.writer.note_current_revision("forge", Self::WAITING, None).unwrap();
         let request = ModuleRequest::checkpoint(Arc::new(self.plans()), self.declared["forge"].clone());
         let replies = self.writer.write(&request).unwrap();
         replies.into_iter().filter(|reply| reply.err.is_some()).map(|reply| reply.path).collect()
@@ -369,7 +371,7 @@ fn checkpoint_stops_the_started_unit() {
     machine.writer.write(&request).unwrap();
 
     machine.return_to_waiting();
-    assert_eq!(in_order(&machine.pending()), [OnChange::stop("forge.service")]);
+    assert_eq!(merge_and_order_actions(&machine.pending()), [OnChange::stop("forge.service")]);
 }
 
 #[test]
@@ -420,7 +422,7 @@ fn rollback_does_not_force_what_was_never_valid() {
     let mut machine = owning(WriteMode::Owned);
     machine.wait_and_go_on();
 
-    machine.writer.enter("forge", Machine::WAITING, None).unwrap();
+    machine.writer.note_current_revision("forge", Machine::WAITING, None).unwrap();
     machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
     assert!(!machine.writer.database().change_of("forge").is_rollback_due);
 }

@@ -151,7 +151,7 @@ fn a_changed_unit_reloads_systemd_first() {
     machine.write(name, "[Service]\n").unwrap();
     let reload = OnChange::Command(vec!["systemctl".to_owned(), "daemon-reload".to_owned()]);
     assert_eq!(
-        crate::engine::program::in_order(&machine.restart().pending()),
+        crate::engine::program::merge_and_order_actions(&machine.restart().pending()),
         [reload, restart("forge.service")]
     );
 }

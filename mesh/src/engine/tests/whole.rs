@@ -78,7 +78,7 @@ fn kill_after_any_file_leaves_the_old_ones() {
         let mut change = machine.begin(&request);
         assert_eq!(change.files.len(), 9);
         // The files that are in the way go first.
-        change.files.sort_by_key(|file| file.job.as_ref().unwrap().makes_room_for.is_none());
+        change.files.sort_by_key(|file| file.job.as_ref().unwrap().blocked_new_path.is_none());
         change.files.truncate(placed);
         machine.writer.place(&mut change).unwrap();
 

@@ -32,7 +32,7 @@ struct Counts {
     total: ActionCount,
     programs: BTreeMap<ProgramName, ActionCount>,
     /// The ID with which each unit was last seen running, and the total just before that.
-    seen: BTreeMap<ProgramName, (String, ActionCount)>,
+    last_running: BTreeMap<ProgramName, (String, ActionCount)>,
 }
 
 /// The action counts as running until this is dropped.
@@ -49,7 +49,7 @@ impl Activity {
         if let Some(name) = &program {
             counts.total.begun += 1;
             counts.total.running += 1;
-            counts.seen.remove(name);
+            counts.last_running.remove(name);
 
             let count = counts.programs.entry(name.clone()).or_default();
             count.begun += 1;
@@ -88,18 +88,18 @@ impl Activity {
 
         match condition {
             UnitCondition::Running(id) => {
-                let last = counts.seen.insert(name.clone(), (id.clone(), before));
+                let last = counts.last_running.insert(name.clone(), (id.clone(), before));
                 if last.is_some_and(|(old, then)| old != *id && then.had_action_until(total)) {
                     counts.programs.entry(name).or_default().begun += 1;
                 }
                 false
             }
             UnitCondition::Stopped | UnitCondition::Changing if before.had_action_until(total) => {
-                counts.seen.contains_key(&name)
+                counts.last_running.contains_key(&name)
             }
             UnitCondition::Changing | UnitCondition::Unknown(_) => false,
             UnitCondition::Stopped | UnitCondition::Finished | UnitCondition::Died(_) => {
-                counts.seen.remove(&name);
+                counts.last_running.remove(&name);
                 false
             }
         }

@@ -88,16 +88,16 @@ impl FamilyMember {
         !matches!(self.state.get("ReloadResult"), "" | "success")
     }
 
-    /// `is_started` means that the action has `start`.
-    pub(super) fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
+    /// `action_has_start` means that the action has `start`.
+    pub(super) fn condition(&self, record: &UnitRecord, action_has_start: bool) -> UnitCondition {
         match self.fault(record) {
             Some(fault) => UnitCondition::Died(fault.reason.clone()),
-            None => self.present_condition(record, is_started),
+            None => self.present_condition(record, action_has_start),
         }
     }
 
     /// The condition without a recorded fault.
-    pub(super) fn present_condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
+    pub(super) fn present_condition(&self, record: &UnitRecord, action_has_start: bool) -> UnitCondition {
         if self.has_lost_processes(record) {
             return UnitCondition::Died(problem(&self.name, "has no running processes left"));
         }
@@ -105,7 +105,8 @@ impl FamilyMember {
         // A dependent that no other unit starts is not a service of the machine, but a job that somebody runs.
         let is_job = self.role == UnitRole::Dependent
             && ["WantedBy", "RequiredBy"].iter().all(|property| self.state.get(property).is_empty());
-        let may_end = if self.role == UnitRole::Named { is_started } else { is_job || self.state.is_task() };
+        let may_end =
+            if self.role == UnitRole::Named { action_has_start } else { is_job || self.state.is_task() };
         match self.state.condition(&self.name, may_end) {
             UnitCondition::Stopped if is_job => UnitCondition::Finished,
             condition => condition,
@@ -167,7 +168,7 @@ impl UnitFamily {
 
         let mut family = Self { named, related: Vec::new() };
         while !next.is_empty() {
-            let new = family.unknown(std::mem::take(&mut next));
+            let new = family.not_yet_read(std::mem::take(&mut next));
             let units: Vec<_> = new.iter().map(|(unit, _)| unit.as_str()).collect();
             let states = systemctl.show_all(&units).await?;
 
@@ -181,7 +182,7 @@ impl UnitFamily {
         }
 
         for FamilyMember { state, .. } in family.related.iter_mut().chain([&mut family.named]) {
-            state.has_leftovers = state.has_exited() && state.is_group_populated();
+            state.has_leftover_processes = state.has_exited() && state.is_group_populated();
             if state.is_inactive() {
                 let triggers: Vec<_> = state.units("TriggeredBy").collect();
                 let triggers: Vec<_> = triggers.iter().map(String::as_str).collect();
@@ -193,7 +194,7 @@ impl UnitFamily {
     }
 
     /// Those of these units that have not been read yet, as far as there is room. The first role of each counts.
-    fn unknown(&self, units: Vec<(String, UnitRole)>) -> Vec<(String, UnitRole)> {
+    fn not_yet_read(&self, units: Vec<(String, UnitRole)>) -> Vec<(String, UnitRole)> {
         let mut new: Vec<(String, UnitRole)> = Vec::new();
         for (unit, role) in units {
             // The action may name an alias.
@@ -212,8 +213,8 @@ impl UnitFamily {
     }
 
     /// The condition of the named unit. A group is always active, so it only runs if one of its parts does.
-    pub(super) fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
-        let own = self.named.condition(record, is_started);
+    pub(super) fn condition(&self, record: &UnitRecord, action_has_start: bool) -> UnitCondition {
+        let own = self.named.condition(record, action_has_start);
         if !self.named.state.is_group() || !matches!(own, UnitCondition::Running(_)) {
             return own;
         }

@@ -25,7 +25,7 @@ use crate::logged::OrLog as _;
 /// After waiting this long for systemd, the job is reported as slow.
 const SLOW_JOB: Duration = Duration::from_secs(10);
 /// How long units must keep running before their job counts as a success.
-pub(super) const SETTLE: Duration = Duration::from_secs(1);
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The shortest and the longest pause between two looks at a running job.
 const MIN_POLL: Duration = Duration::from_millis(100);
 const MAX_POLL: Duration = Duration::from_secs(2);
@@ -242,7 +242,7 @@ impl UnitJob<'_> {
             self.units.watch_from(member);
         }
 
-        sleep(SETTLE).await;
+        sleep(SETTLE_TIME).await;
         let later = wait_for(self.slow, self.read_until_known()).await;
         let failure = self.judge(&later, &job, error).await;
 

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::UnitManager;
 use super::family::{FamilyMember, FamilyScope, UnitFamily};
-use super::job::{NotifyError, SETTLE, SaveRecord, store, wait_for};
+use super::job::{NotifyError, SETTLE_TIME, SaveRecord, store, wait_for};
 use super::state::problem;
 use crate::engine::database::{UnitRecord, UnitWatch};
 use crate::logged::OrLog as _;
@@ -161,9 +161,9 @@ impl UnitRetry<'_> {
         for member in down {
             let run = self.start(member, watch.is_started).await?;
             // The other units depend on the named one.
-            let is_in_vain = run.is_none() && member.name == self.unit;
+            let is_named_unit_down = run.is_none() && member.name == self.unit;
             watch.runs.insert(member.name.clone(), run);
-            if is_in_vain {
+            if is_named_unit_down {
                 break;
             }
         }
@@ -178,7 +178,7 @@ impl UnitRetry<'_> {
         store(self.save, self.unit, &self.record).await?;
         let has_failed = self.units.start_again(old).await.or_log("start a unit again").is_none();
 
-        sleep(SETTLE).await;
+        sleep(SETTLE_TIME).await;
         let family = self.read().await?;
         let Some(member) = family.members().find(|member| member.name == *name) else { return Ok(None) };
         self.units.watch_from(member);

@@ -33,12 +33,12 @@ pub(super) struct UnitState {
     /// A timer, socket or path unit is active that will start it.
     pub has_active_trigger: bool,
     /// Its commands have exited, but have left processes in its control group.
-    pub has_leftovers: bool,
+    pub has_leftover_processes: bool,
 }
 
 impl UnitState {
     pub(super) fn new(properties: &str) -> Self {
-        Self { properties: properties.to_owned(), has_active_trigger: false, has_leftovers: false }
+        Self { properties: properties.to_owned(), has_active_trigger: false, has_leftover_processes: false }
     }
 
     /// Reads the states of several units, which empty lines separate. `systemctl` prints the arguments of a
@@ -107,7 +107,7 @@ impl UnitState {
     }
 
     pub(crate) fn has_processes(&self) -> bool {
-        matches!(self.get("SubState"), "running" | "reload") || self.has_leftovers
+        matches!(self.get("SubState"), "running" | "reload") || self.has_leftover_processes
     }
 
     /// Whether it only counts as active because of `RemainAfterExit=`.

@@ -95,9 +95,9 @@ impl Systemctl {
         let text = self.systemctl(&arguments).await.map_err(|error| ShowError(error.reason))?;
 
         let states = UnitState::read_all(&text);
-        let is_whole =
+        let is_complete =
             states.len() == units.len() && states.iter().all(|one| !one.get("ActiveState").is_empty());
-        if is_whole { Ok(states) } else { Err(ShowError("its output is incomplete".to_owned())) }
+        if is_complete { Ok(states) } else { Err(ShowError("its output is incomplete".to_owned())) }
     }
 
     /// Whether the journal says that this run of a unit has failed. systemd itself forgets the result of a run
