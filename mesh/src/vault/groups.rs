@@ -15,21 +15,21 @@ impl Vault {
         self.store.list_below(&format!("{shared}/@")).next().is_some()
     }
 
-    /// Announces the secrets that depend on groups. `moved` has the machine and module of each assignment
+    /// Announces the secrets that depend on groups. `regrouped` has the machine and module of each assignment
     /// whose groups have changed.
     ///
     /// No stored version rises. Machines recognise the values of a store that was restored from a backup by
     /// their low versions, and must still be able to.
     pub(super) fn announce_groups(
         &mut self,
-        moved: &[(String, String)],
+        regrouped: &[(String, String)],
         now: WallClock,
     ) -> Result<(), StorageError> {
         // No machine has this version yet, so each one asks again.
         let version = self.store.next_change(now);
         let mut announcements = Vec::new();
 
-        for (node, module) in moved {
+        for (node, module) in regrouped {
             let Some(plan) = self.assignments.plan(node, module) else { continue };
             let account = Account::Client { node: node.clone() }.name();
 

@@ -23,19 +23,19 @@ use super::{ADMIN, SecretError, Vault};
 use crate::join::{JoinTrust, ProofError};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
-const MAX_SKEW: u64 = 5 * 60 * 1_000;
+const MAX_SKEW_MILLIS: u64 = 5 * 60 * 1_000;
 /// Maximum number of recent requests stored per key, to detect repeated ones. If it is reached, older
 /// requests are rejected.
-const REMEMBERED: usize = 4_096;
+const MAX_RECENT_REQUESTS: usize = 4_096;
 /// Prefix of the store's rows for account keys. It is not a valid secret name, so these rows can't be
 /// requested.
 const KEY_PREFIX: &str = "key/";
 /// Prefix of the rows for keys that were replaced or removed. A replayed proof doesn't bring them back.
-const RETIRED: &str = "retired/";
+const RETIRED_PREFIX: &str = "retired/";
 /// Prefix of the rows for the accounts of ephemeral machines, whose keys can be replaced without an operator.
-const EPHEMERAL: &str = "ephemeral/";
-/// The row whose version is the last time at which `serve` had sent this store all members. The version of a
-/// row is the time of its last change, in milliseconds.
+const EPHEMERAL_PREFIX: &str = "ephemeral/";
+/// The row whose version is the last time at which `serve` had sent this store all members. The version of a row
+/// is the time of its last change, in milliseconds.
 const MEMBERS_SENT: &str = "members-sent";
 
 fn key_row(account: &str) -> String {
@@ -43,11 +43,11 @@ fn key_row(account: &str) -> String {
 }
 
 fn retired_row(key: PublicNkey) -> String {
-    format!("{RETIRED}{key}")
+    format!("{RETIRED_PREFIX}{key}")
 }
 
 fn ephemeral_row(account: &str) -> String {
-    format!("{EPHEMERAL}{account}")
+    format!("{EPHEMERAL_PREFIX}{account}")
 }
 
 /// An account whose request had a valid signature.
@@ -109,24 +109,24 @@ pub(crate) enum MemberRefusal {
 pub(super) struct RecentRequests {
     /// Requests signed before this time are rejected, because they may have been answered before the vault
     /// was restarted.
-    began: u64,
+    rejected_before: u64,
     by_key: BTreeMap<PublicNkey, BTreeSet<(u64, u64)>>,
 }
 
 impl RecentRequests {
     /// Remembers a request that was signed at the time `serial`. Returns false if it may be a repeated one.
-    fn is_new(&mut self, key: PublicNkey, serial: u64, body: &[u8], now: u64) -> bool {
+    fn remember_if_new(&mut self, key: PublicNkey, serial: u64, body: &[u8], now: u64) -> bool {
         let recent = self.by_key.entry(key).or_default();
 
         // Older requests are rejected by their time and needn't be stored.
-        let cutoff = now.saturating_sub(MAX_SKEW);
+        let cutoff = now.saturating_sub(MAX_SKEW_MILLIS);
         while recent.first().is_some_and(|(oldest, _)| *oldest < cutoff) {
             recent.pop_first();
         }
 
-        let is_full = recent.len() == REMEMBERED;
+        let is_full = recent.len() == MAX_RECENT_REQUESTS;
         let may_be_forgotten = is_full && recent.first().is_some_and(|(oldest, _)| serial <= *oldest);
-        if serial <= self.began || may_be_forgotten {
+        if serial <= self.rejected_before || may_be_forgotten {
             return false;
         }
 
@@ -135,7 +135,7 @@ impl RecentRequests {
         let is_new = recent.insert((serial, hash));
 
         // The set must stay full, because only then are the requests that it has dropped rejected.
-        if recent.len() > REMEMBERED {
+        if recent.len() > MAX_RECENT_REQUESTS {
             recent.pop_first();
         }
         is_new
@@ -143,10 +143,9 @@ impl RecentRequests {
 }
 
 impl Vault {
-    /// Rejects all requests signed before `now`.
-    pub fn begin(&mut self, now: WallClock) {
-        // Serial numbers are times in milliseconds, so the next one after 0 is `now`.
-        self.recent.began = next_serial(0, now);
+    pub fn reject_requests_signed_before(&mut self, now: WallClock) {
+        let now_millis = next_serial(0, now);
+        self.recent.rejected_before = now_millis;
     }
 
     /// Verifies the sender of a request.
@@ -175,13 +174,13 @@ impl Vault {
         };
 
         // The serial number of a signature is its time in milliseconds.
-        let now = next_serial(0, now);
-        let skew = serial.abs_diff(now);
-        if skew > MAX_SKEW {
+        let now_millis = next_serial(0, now);
+        let skew = serial.abs_diff(now_millis);
+        if skew > MAX_SKEW_MILLIS {
             return Ok(Err(RequesterError::Clock { account: name, seconds: skew / 1_000 }));
         }
 
-        if !self.recent.is_new(key, serial, request.body, now) {
+        if !self.recent.remember_if_new(key, serial, request.body, now_millis) {
             return Ok(Err(RequesterError::Repeated));
         }
         Ok(Ok(Requester { account: account.clone(), key, signed_at: serial }))
@@ -318,8 +317,8 @@ impl Vault {
 
     /// Whether the account has or had a key that only an operator may replace.
     fn had_permanent_key(&self, account: &str) -> bool {
-        // `change_of` also counts deletions, so it is only 0 for a row that never existed.
-        self.change_of(&key_row(account)) > 0 && !self.store.has(&ephemeral_row(account))
+        // Deletions count as changes, so the number is only 0 for a row that never existed.
+        self.last_change_of(&key_row(account)) > 0 && !self.store.has(&ephemeral_row(account))
     }
 
     /// Verifies a machine's own proof of its name: a Choria token, a certificate or an invitation.
@@ -336,7 +335,7 @@ impl Vault {
 
         // The proof may have expired since the machine joined. The claimed time of joining only counts back
         // to when this store last had all members, because it would know a machine that joined before that.
-        let members_sent = i64::try_from(self.change_of(MEMBERS_SENT) / 1_000).unwrap_or(i64::MAX);
+        let members_sent = i64::try_from(self.last_change_of(MEMBERS_SENT) / 1_000).unwrap_or(i64::MAX);
         let joined = match member.joined {
             Some(joined) => WallClock::from_seconds(joined.max(members_sent).min(now.seconds())),
             None => now,
@@ -383,9 +382,9 @@ mod tests {
 
     #[test]
     fn a_request_counts_once_whatever_the_order() {
-        let mut requests = RecentRequests { began: 1_000, by_key: BTreeMap::new() };
+        let mut requests = RecentRequests { rejected_before: 1_000, by_key: BTreeMap::new() };
         let key = PublicNkey::user([1; 32]);
-        let mut is_new = |serial, body: &[u8]| requests.is_new(key, serial, body, serial);
+        let mut is_new = |serial, body: &[u8]| requests.remember_if_new(key, serial, body, serial);
         assert!(!is_new(1_000, b"a"), "the vault may have answered it before it was started");
         assert!(is_new(1_002, b"a") && is_new(1_001, b"a") && is_new(1_002, b"b"));
         assert!(!is_new(1_002, b"a") && !is_new(1_001, b"a") && !is_new(1_002, b"b"));
@@ -393,8 +392,8 @@ mod tests {
             assert!(is_new(serial, b"a"));
         }
         assert!(!is_new(1_002, b"a"), "also when it is no longer remembered");
-        assert_eq!(requests.by_key[&key].len(), REMEMBERED);
-        assert!(requests.is_new(key, 1_000_000, b"a", 1_000_000));
+        assert_eq!(requests.by_key[&key].len(), MAX_RECENT_REQUESTS);
+        assert!(requests.remember_if_new(key, 1_000_000, b"a", 1_000_000));
         assert_eq!(requests.by_key[&key].len(), 1, "what is refused by its time is forgotten");
     }
 
@@ -402,7 +401,7 @@ mod tests {
     fn duplicate_evicts_nothing() {
         let mut requests = RecentRequests::default();
         let key = PublicNkey::user([1; 32]);
-        let mut is_new = |serial| requests.is_new(key, serial, b"a", 10_000);
+        let mut is_new = |serial| requests.remember_if_new(key, serial, b"a", 10_000);
         for serial in 1..=10_000 {
             assert!(is_new(serial));
         }

@@ -13,7 +13,7 @@ use super::record::{ModuleChanges, PreviousValues, StagedChange, StagedState, Wr
 use super::staging::{STAGED, record_row, staged_row};
 use super::{SecretStore, SecretValue, StorageError};
 
-/// These three are followed by a module.
+/// Prefixes of rows, each followed by the name of a module.
 const BATCHES: &str = "batches/";
 const PREPARED: &str = "prepared/";
 const CHANGING: &str = "changing/";
@@ -65,7 +65,7 @@ pub(super) fn convert_changes(store: &mut SecretStore) -> Result<(), StorageErro
 
 /// The batch of a staged value, or else the number of its change. Running rollouts know it by this.
 fn staged_version(store: &SecretStore, name: &str) -> Result<u64, StorageError> {
-    let change = store.version_among(&[staged_row(name)]);
+    let change = store.highest_version_of(&[staged_row(name)]);
 
     Ok(match store.get_json::<(u64, BatchId)>(&format!("{STAGED_IN}{name}"))? {
         Some((noted, batch)) if noted == change => batch.0,

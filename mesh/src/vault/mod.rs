@@ -144,8 +144,8 @@ pub struct Vault {
     audit: AuditLog,
     rules: Rules,
     assignments: AssignmentIndex,
-    /// False from `forget_assignments` until `know_assignments`. A missing assignment then doesn't mean that
-    /// there is none.
+    /// False from `forget_assignments` until `finish_loading_assignments`. A missing assignment then doesn't
+    /// mean that there is none.
     assignments_loaded: bool,
     recent: RecentRequests,
     box_key: BoxKey,
@@ -161,7 +161,7 @@ pub struct Vault {
     newer_than_broker: BTreeMap<String, u64>,
     /// The modules of those rows. The broker may have lost a change of their values too, so no machine gets
     /// their secrets until the vault is given their history.
-    unconfirmed: BTreeSet<String>,
+    modules_awaiting_history: BTreeSet<String>,
 }
 
 impl Vault {
@@ -182,12 +182,12 @@ impl Vault {
             records: HashMap::new(),
             lost: BTreeMap::new(),
             newer_than_broker: BTreeMap::new(),
-            unconfirmed: BTreeSet::new(),
+            modules_awaiting_history: BTreeSet::new(),
         })
     }
 
     /// False if the values are in an external store, and this one only has their versions.
-    fn has_own_values(&self) -> bool {
+    fn stores_values_locally(&self) -> bool {
         !self.store.has(EXTERNAL_ROW)
     }
 
@@ -253,7 +253,7 @@ impl Vault {
         }
 
         // All names count, so that the version also rises when a preferred value is deleted.
-        Ok(found.map(|value| FoundValue { value, version: self.store.version_among(&access.names) }))
+        Ok(found.map(|value| FoundValue { value, version: self.store.highest_version_of(&access.names) }))
     }
 
     /// Records that the vault generated a value because this account requested it.
@@ -305,14 +305,13 @@ impl Vault {
         let value = SecretValue::new(value);
         check_value(&name, &value)?;
 
-        self.check_latest(&name, requester)?;
+        self.reject_older_deposit(&name, requester)?;
         self.deposits.insert(name.clone(), (requester.key, requester.signed_at));
         Ok((name, value))
     }
 
-    /// Checks that the same key hasn't signed a newer deposit of this value. One that was delayed on its way
-    /// doesn't replace it.
-    fn check_latest(&self, name: &str, requester: &Requester) -> Result<(), SecretError> {
+    /// A deposit that was delayed on its way must not replace a newer one that the same key has signed.
+    fn reject_older_deposit(&self, name: &str, requester: &Requester) -> Result<(), SecretError> {
         match self.deposits.get(name) {
             Some((key, last)) if *key == requester.key && *last > requester.signed_at => {
                 Err(SecretError::NewerDeposit)
@@ -327,7 +326,7 @@ impl Vault {
         announcements.extend(self.mark(name, self.store.next_change(now), true));
 
         let mut rows = vec![(name.to_owned(), Some(value.clone()))];
-        rows.extend(self.previous_change(name, value)?);
+        rows.extend(self.previous_value_row(name, value)?);
         self.store.change_all(&rows, now, &announcements)
     }
 
@@ -340,14 +339,14 @@ impl Vault {
         let mut announcements = self.announcements(name, now);
         announcements.extend(self.mark(name, self.store.next_change(now), false));
 
-        let rows: Vec<_> = self.undo_rows(name).chain([(name.to_owned(), None)]).collect();
+        let rows: Vec<_> = self.rows_deleted_with(name).chain([(name.to_owned(), None)]).collect();
         self.store.change_all(&rows, now, &announcements)?;
         Ok(true)
     }
 
     /// The number of the last change of a value, including deletions.
-    fn change_of(&self, name: &str) -> u64 {
-        self.store.version_among(&[name])
+    fn last_change_of(&self, name: &str) -> u64 {
+        self.store.highest_version_of(&[name])
     }
 
     /// Names and versions of all values.
@@ -414,7 +413,7 @@ impl Vault {
     }
 
     /// Call when all assignments are loaded. Creates the announcements for changes made in the meantime.
-    pub(crate) fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
+    pub(crate) fn finish_loading_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
         self.assignments_loaded = true;
 
         loop {
@@ -427,7 +426,7 @@ impl Vault {
             for (change, entry) in waiting {
                 let name = entry.subject.trim_start_matches(UNADDRESSED);
                 let announcements = if entry.payload == REMINDER {
-                    self.to_readers(name, change, now)
+                    self.announcements_to_readers(name, change, now)
                 } else {
                     self.announcements_of(name, change, now)
                 };
@@ -455,17 +454,17 @@ impl Vault {
             }];
         }
 
-        self.to_readers(name, self.store.next_change(now), now)
+        self.announcements_to_readers(name, self.store.next_change(now), now)
     }
 
     /// The announcements for a change with this number.
     fn announcements_of(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
-        let mut announcements = self.to_readers(name, version, now);
+        let mut announcements = self.announcements_to_readers(name, version, now);
         announcements.push(Announcement::secret_changed(LAST_CHANGE, LAST_CHANGE.to_owned(), version, now));
         announcements
     }
 
-    fn to_readers(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
+    fn announcements_to_readers(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
         let mut announcements = Vec::new();
         for (account, requested_as) in readers(&self.rules, &self.assignments, name) {
             announcements.push(Announcement::secret_changed(&account.name(), requested_as, version, now));

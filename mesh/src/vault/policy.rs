@@ -31,14 +31,17 @@ impl AssignmentIndex {
         modules.insert(assignment.module.clone(), assignment);
     }
 
-    /// Sets the groups of the assignment at `place`, a machine and a module. Returns true if they have
-    /// changed.
-    pub(super) fn set_groups(&mut self, place: (String, String), groups: Option<Vec<String>>) -> bool {
-        let previous = self.groups.remove(&place);
+    /// Returns true if the groups have changed.
+    pub(super) fn set_groups(
+        &mut self,
+        node_and_module: (String, String),
+        groups: Option<Vec<String>>,
+    ) -> bool {
+        let previous = self.groups.remove(&node_and_module);
         let is_changed = previous != groups;
 
         if let Some(groups) = groups {
-            self.groups.insert(place, groups);
+            self.groups.insert(node_and_module, groups);
         }
         is_changed
     }
@@ -177,14 +180,13 @@ pub(crate) fn may_get(
         return Err(AccessDenied::ByRule { who, what });
     }
 
-    match assigned(assignments, account, name) {
+    match access_by_assignments(assignments, account, name) {
         Err(_) if rules.allows(&who, &what) => Ok(ReadAccess::existing([what])),
         access => access,
     }
 }
 
-/// The access that follows from the assignments alone.
-fn assigned(
+fn access_by_assignments(
     assignments: &AssignmentIndex,
     account: &Account,
     name: &SecretName,
@@ -323,8 +325,8 @@ pub(crate) fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -
     readers
 }
 
-/// The requests that a stored value might answer, as account and requested name. [`may_get`] has the last
-/// word.
+/// The requests that a stored value might answer, as account and requested name. [`may_get`] decides which of
+/// them are allowed.
 fn assigned_requests(assignments: &AssignmentIndex, stored: &SecretName) -> Vec<(Account, SecretName)> {
     let client_on = |node: &str| Account::Client { node: node.to_owned() };
     let mut requests = Vec::new();

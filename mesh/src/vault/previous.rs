@@ -34,7 +34,7 @@ impl Vault {
 
     /// The previous value of a secret once `new` has replaced its `stored` one. Setting the same value again
     /// doesn't displace what is kept, and neither does an empty value that an earlier release has accepted.
-    pub(super) fn previous_after(
+    pub(super) fn previous_value_after(
         &self,
         name: &str,
         stored: Option<SecretValue>,
@@ -50,16 +50,16 @@ impl Vault {
 
     /// The row to write together with the `new` row of a secret. With an external store, these rows only have
     /// versions, so the previous value is erased here, and the writer keeps it afterwards.
-    pub(super) fn previous_change(
+    pub(super) fn previous_value_row(
         &self,
         name: &str,
         new: &SecretValue,
     ) -> Result<Option<RowChange>, StorageError> {
         let previous = match self.store.get(name) {
-            _ if !self.has_own_values() => None,
+            _ if !self.stores_values_locally() => None,
             // The store itself keeps a copy of a row that only a newer release can read.
             Err(StorageError::Newer(_)) => None,
-            stored => self.previous_after(name, stored?, new)?,
+            stored => self.previous_value_after(name, stored?, new)?,
         };
         Ok(self.row_change(previous_row(name), previous))
     }
@@ -76,7 +76,7 @@ impl Vault {
     }
 
     /// The rows to delete together with a secret.
-    pub(super) fn undo_rows(&self, name: &str) -> impl Iterator<Item = RowChange> {
+    pub(super) fn rows_deleted_with(&self, name: &str) -> impl Iterator<Item = RowChange> {
         [previous_row(name), rollback_row(name)].into_iter().filter_map(|row| self.row_change(row, None))
     }
 
@@ -98,8 +98,8 @@ impl Vault {
     pub(super) fn was_rolled_back(&self, name: &str) -> bool {
         let rollback = rollback_row(name);
         let staged = Some(staged_row(name)).filter(|row| self.store.has(row));
-        let latest = self.change_of(name).max(staged.map_or(0, |row| self.change_of(&row)));
-        self.store.has(&rollback) && self.change_of(&rollback) > latest
+        let latest = self.last_change_of(name).max(staged.map_or(0, |row| self.last_change_of(&row)));
+        self.store.has(&rollback) && self.last_change_of(&rollback) > latest
     }
 
     /// The secrets in use whose latest change was rolled back.

@@ -1,7 +1,7 @@
 //! The record of all changes of a module's secrets that are under way, and its transitions.
 //!
-//! A new value is prepared until the declaration names its batch, *written* while the store takes it, and
-//! staged while a rollout hands it out. It may skip the first and the last of these. The record keeps the
+//! A new value is *prepared* until the declaration names its batch, *being written* while the store takes it,
+//! and *staged* while a rollout hands it out. It may skip the first and the last of these. The record keeps the
 //! last 16 prepared batches.
 //!
 //! - [`ModuleChanges::next`] is the only way to another record. It does no I/O.
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::SecretValue;
 use super::withheld::{Withheld, WithheldSecrets};
 
-/// How long `serve` leaves a held value to the operator's command, in seconds. That may have been killed.
+/// How long `serve` leaves a held value to the operator's command, in seconds. The command may have been killed.
 const HOLD_SECONDS: u64 = 30;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,9 +64,9 @@ pub(super) struct WriteIntent {
     pub activation: Option<(ActiveBatches, Vec<BatchId>)>,
     /// The sender starts the rollout of the staged values, together with a change of its own.
     pub is_held: bool,
-    /// The vault has made the values up.
+    /// The vault has generated the values.
     pub is_generated: bool,
-    /// What to put back if the store refuses a value halfway.
+    /// What to restore if the store refuses a value halfway.
     pub previous: PreviousValues,
 }
 
@@ -187,12 +187,13 @@ impl ModuleChanges {
             ChangeEvent::Written => self.complete(now),
             ChangeEvent::Cancelled => self.writing = None,
             ChangeEvent::Release(names) => {
-                let held =
-                    self.among(&names).filter(|staged| matches!(staged.standing, StagedState::Held(_)));
+                let held = self
+                    .staged_among(&names)
+                    .filter(|staged| matches!(staged.standing, StagedState::Held(_)));
                 held.for_each(|staged| staged.standing = StagedState::Released);
             }
             ChangeEvent::Abandon(names) => {
-                self.among(&names).for_each(|staged| staged.standing = StagedState::Abandoned);
+                self.staged_among(&names).for_each(|staged| staged.standing = StagedState::Abandoned);
             }
             ChangeEvent::Discard(names) => self.staged.retain(|name, _| !names.contains(name)),
             ChangeEvent::Outdated(names) => {
@@ -207,9 +208,9 @@ impl ModuleChanges {
                     self.withheld.entry(name).or_default();
                 }
             }
-            ChangeEvent::Declared(history, misfits) => {
+            ChangeEvent::Declared(history, secrets_to_withhold) => {
                 self.withheld.retain(|_, withheld| !withheld.fits(&history));
-                for (name, withheld) in misfits {
+                for (name, withheld) in secrets_to_withhold {
                     self.withheld.entry(name).or_insert(withheld);
                 }
                 self.history = history;
@@ -218,7 +219,10 @@ impl ModuleChanges {
         self
     }
 
-    fn among<'a>(&'a mut self, names: &'a BTreeSet<String>) -> impl Iterator<Item = &'a mut StagedChange> {
+    fn staged_among<'a>(
+        &'a mut self,
+        names: &'a BTreeSet<String>,
+    ) -> impl Iterator<Item = &'a mut StagedChange> {
         self.staged.iter_mut().filter(|(name, _)| names.contains(*name)).map(|(_, staged)| staged)
     }
 

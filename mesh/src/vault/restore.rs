@@ -50,7 +50,7 @@ impl Vault {
 
     /// The mark of a change. An external store isn't restored together with this one, and needs none.
     pub(super) fn mark(&self, row: &str, version: u64, exists: bool) -> Option<Announcement> {
-        if !self.has_own_values() || secret_of(row).is_none() {
+        if !self.stores_values_locally() || secret_of(row).is_none() {
             return None;
         }
 
@@ -61,13 +61,13 @@ impl Vault {
 
     /// The last change of a row, even if the store has lost it.
     fn last_known_change(&self, row: &str) -> u64 {
-        self.change_of(row).max(self.lost.get(row).copied().unwrap_or_default())
+        self.last_change_of(row).max(self.lost.get(row).copied().unwrap_or_default())
     }
 
     /// The mark of a row as it is now. That of a lost secret keeps it lost.
     pub(super) fn current_mark(&self, row: &str) -> Option<Announcement> {
         let version = self.last_known_change(row);
-        self.mark(row, version, self.store.has(row) || version > self.change_of(row))
+        self.mark(row, version, self.store.has(row) || version > self.last_change_of(row))
     }
 
     /// Compares the store with the marks on the broker.
@@ -78,7 +78,7 @@ impl Vault {
         let mut outdated = BTreeSet::new();
         for mark in marks.values() {
             let Some(name) = secret_of(&mark.row) else { continue };
-            let is_newer = mark.version > self.change_of(&mark.row);
+            let is_newer = mark.version > self.last_change_of(&mark.row);
             let is_gone_in_both = !mark.exists && !self.store.has(&mark.row);
             if !is_newer || is_gone_in_both {
                 continue;
@@ -87,7 +87,7 @@ impl Vault {
             // The backup may have an older mark that is still to be sent.
             self.store.sent(&subject_of(&mark.row), mark.version)?;
             // A record that is newer than the mark has what the operator has set in place of the lost value.
-            if mark.version > self.change_of(&record_row(module_of(name))) {
+            if mark.version > self.last_change_of(&record_row(module_of(name))) {
                 outdated.insert(name.to_owned());
             }
             if name == mark.row {
@@ -106,7 +106,7 @@ impl Vault {
 
     /// Records which of the rows without a mark the broker has lost. The others are still to be sent.
     fn note_lost_marks(&mut self, unmarked: &[String]) -> Result<(), StorageError> {
-        if unmarked.is_empty() || !self.has_own_values() {
+        if unmarked.is_empty() || !self.stores_values_locally() {
             return Ok(());
         }
 
@@ -117,10 +117,10 @@ impl Vault {
                 continue;
             }
 
-            self.newer_than_broker.insert(row.clone(), self.change_of(row));
+            self.newer_than_broker.insert(row.clone(), self.last_change_of(row));
             let module = module_of(secret_of(row).unwrap_or_default());
-            if !self.changes_of(module)?.history.changes.is_empty() {
-                self.unconfirmed.insert(module.to_owned());
+            if !self.module_record(module)?.history.changes.is_empty() {
+                self.modules_awaiting_history.insert(module.to_owned());
             }
         }
         Ok(())
@@ -134,7 +134,7 @@ impl Vault {
     }
 
     pub(super) fn is_older_than_mark(&self, name: &str) -> bool {
-        let is_old = self.lost.get(name).is_some_and(|version| *version > self.change_of(name));
+        let is_old = self.lost.get(name).is_some_and(|version| *version > self.last_change_of(name));
         is_old && (self.store.has(name) || matches!(name.parse(), Ok(SecretName::Own { .. })))
     }
 
@@ -152,7 +152,7 @@ impl Vault {
 
     /// Whether the marks have shown a loss, and all of it was set or deleted again.
     pub(super) fn has_replaced_losses(&self) -> bool {
-        !self.lost.is_empty() && self.lost.iter().all(|(name, version)| self.change_of(name) >= *version)
+        !self.lost.is_empty() && self.lost.iter().all(|(name, version)| self.last_change_of(name) >= *version)
     }
 
     /// The name to set again, if a machine can't get what it has used or something newer.
@@ -162,13 +162,14 @@ impl Vault {
         let account = Account::Client { node: node.clone() };
         let Ok(access) = may_get(&self.rules, &self.assignments, &account, &secret) else { return Ok(None) };
 
-        let record = self.changes_of(module_of(name))?;
+        let record = self.module_record(module_of(name))?;
         let names = self.deciding_names(&access.names);
         if matches!(self.source(&record, &access.names, node)?, SecretSource::Lost) {
             return Ok(names.iter().find(|name| self.is_lost(name)).cloned());
         }
 
-        let answer_version = self.answer_version(name, node).max(self.store.version_among(&access.names));
+        let answer_version =
+            self.answer_version(name, node).max(self.store.highest_version_of(&access.names));
         let source_version = self.source_version(&access.names, node);
         let is_older =
             answer_version < versions.answer || source_version.is_some_and(|own| own < versions.source);

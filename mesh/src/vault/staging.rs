@@ -7,9 +7,6 @@
 //!
 //! Machines request a secret by its *shared* name, `own/MODULE/NAME`. A value for one machine or group is
 //! stored under that name followed by `/MACHINE` or `/@GROUP`, and the most specific value wins.
-//!
-//! Every write or deletion of a row gets a rising number, which `change_of` returns; `version_among` is the
-//! highest of several rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +63,7 @@ pub(super) enum SecretSource {
 pub(super) type StagedValues = BTreeMap<String, SecretValue>;
 
 impl Vault {
-    pub(super) fn changes_of(&mut self, module: &str) -> Result<Arc<ModuleChanges>, StorageError> {
+    pub(super) fn module_record(&mut self, module: &str) -> Result<Arc<ModuleChanges>, StorageError> {
         if let Some(record) = self.records.get(module) {
             return Ok(Arc::clone(record));
         }
@@ -79,12 +76,14 @@ impl Vault {
     }
 
     /// The records of all modules that have one.
-    pub(super) fn all_changes(&mut self) -> Result<BTreeMap<String, Arc<ModuleChanges>>, StorageError> {
+    pub(super) fn all_module_records(
+        &mut self,
+    ) -> Result<BTreeMap<String, Arc<ModuleChanges>>, StorageError> {
         let modules: Vec<_> = self.store.list_below(RECORDS).map(|(module, _)| module.to_owned()).collect();
 
         let mut records = BTreeMap::new();
         for module in modules {
-            let record = self.changes_of(&module)?;
+            let record = self.module_record(&module)?;
             records.insert(module, record);
         }
         Ok(records)
@@ -92,7 +91,7 @@ impl Vault {
 
     /// Stores a module's record together with the values that it newly stages, and deletes those that it no
     /// longer has. `by` is the account for the audit log.
-    pub(super) fn save_changes(
+    pub(super) fn save_module_record(
         &mut self,
         module: &str,
         record: Arc<ModuleChanges>,
@@ -100,7 +99,7 @@ impl Vault {
         by: &str,
         now: WallClock,
     ) -> Result<(), SecretError> {
-        let before = self.changes_of(module)?;
+        let before = self.module_record(module)?;
         if before == record {
             return Ok(());
         }
@@ -135,8 +134,8 @@ impl Vault {
         // Machines that have such a secret in memory must ask for it again.
         let withheld = record.withheld.keys().filter(|name| !before.withheld.contains_key(*name));
         let released = before.withheld.keys().filter(|name| !record.withheld.contains_key(*name));
-        let fitting = released.filter(|_| before.history != record.history);
-        for name in withheld.chain(fitting) {
+        let fitting_again = released.filter(|_| before.history != record.history);
+        for name in withheld.chain(fitting_again) {
             announcements.extend(self.reminders(name, now));
         }
 
@@ -152,18 +151,18 @@ impl Vault {
     }
 
     /// Whether a new value for this name must be rolled out, because it would reach a machine with a policy.
-    pub(super) fn needs_turns(&self, name: &str) -> bool {
+    pub(super) fn new_value_needs_rollout(&self, name: &str) -> bool {
         self.machines_with_policy(name).any(|node| self.would_get(node, name))
     }
 
-    /// The same for a secret that has no value yet. Only machines that have joined can be waiting for it.
-    pub(super) fn first_value_needs_turns(&self, name: &str) -> bool {
+    /// Only machines that have joined can be waiting for a first value.
+    pub(super) fn first_value_needs_rollout(&self, name: &str) -> bool {
         self.machines_with_policy(name).any(|node| self.has_joined(node) && self.would_get(node, name))
     }
 
     /// Whether deleting this value must be rolled out, because a machine with a policy would get another.
     /// One that is left without a value keeps its files.
-    pub(super) fn deletion_needs_turns(&self, name: &str) -> bool {
+    pub(super) fn deleting_needs_rollout(&self, name: &str) -> bool {
         let (shared, _) = split_target(name);
 
         self.machines_with_policy(name).any(|node| {
@@ -183,7 +182,7 @@ impl Vault {
 
         self.assignments.nodes_of(module).filter(move |node| {
             let Some(plan) = self.assignments.plan(node, module) else {
-                // One that can't be read may have both.
+                // A plan that can't be read may have both the secret and a policy.
                 return !is_for_one_machine && self.assignments.has_unreadable_plan(node, module);
             };
             let uses_secret = plan.contents.secrets.iter().any(|entry| entry.name == secret);
@@ -228,7 +227,7 @@ impl Vault {
         let reverted = marker(secret.version, false);
         let current = self.store.get(&row)?;
         if current.is_some_and(|current| current == wanted || current == reverted) {
-            return Ok(self.change_of(&row));
+            return Ok(self.last_change_of(&row));
         }
 
         let announcements = self.announcements(&format!("{shared}/{node}"), now);
@@ -252,7 +251,7 @@ impl Vault {
         let mut rows = names.to_vec();
         rows.extend(names.iter().map(|name| machine_row(name, node)));
         rows.extend(names.iter().map(|name| staged_row(name)).filter(|row| !self.store.has(row)));
-        self.store.version_among(&rows)
+        self.store.highest_version_of(&rows)
     }
 
     /// The version of an answer. Machines take a falling version for a restored backup, so it rises with each
@@ -268,7 +267,7 @@ impl Vault {
 
         let rows: Vec<_> =
             names.into_iter().flat_map(|name| [staged_row(&name), machine_row(&name, node), name]).collect();
-        self.store.version_among(&rows).max(self.change_of(TAKEN_OVER))
+        self.store.highest_version_of(&rows).max(self.last_change_of(TAKEN_OVER))
     }
 
     /// Those of these names that decide what a machine gets: up to the first that has a value.
@@ -281,7 +280,7 @@ impl Vault {
     pub(super) fn source_version(&self, names: &[String], node: &str) -> Option<u64> {
         let names = self.deciding_names(names).iter();
         let rows: Vec<_> = names.flat_map(|name| [name.clone(), machine_row(name, node)]).collect();
-        self.has_own_values().then(|| self.store.version_among(&rows))
+        self.stores_values_locally().then(|| self.store.highest_version_of(&rows))
     }
 
     fn is_switched(&self, name: &str, version: u64, node: &str) -> Result<bool, StorageError> {
@@ -305,7 +304,7 @@ impl Vault {
         }
 
         let switches: Vec<_> = names.iter().map(|name| machine_row(name, node)).collect();
-        Ok(self.store.version_among(&switches) > self.store.version_among(names))
+        Ok(self.store.highest_version_of(&switches) > self.store.highest_version_of(names))
     }
 
     /// Decides what a machine gets from these names, of which the most specific comes first.

@@ -170,7 +170,7 @@ impl OfflineVault {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let site = Self { directory, service: Arc::new(service), runtime, key: BoxKey::generate() };
         site.vault().assignments = assignments();
-        site.vault().know_assignments(NOW).unwrap();
+        site.vault().finish_loading_assignments(NOW).unwrap();
         site
     }
 
@@ -482,6 +482,6 @@ fn a_change_before_the_assignments_are_known_is_said_once_they_are() {
     let site = site.restart();
     let subject = |node: &str| format!("mesh-vault.secret-changed.provisioner.{node}.own/forge/pw");
     assert_eq!(site.unsent(), [(subject("web1"), second), (subject("web2"), other)]);
-    site.vault().know_assignments(NOW).unwrap();
+    site.vault().finish_loading_assignments(NOW).unwrap();
     assert_eq!(site.unsent().len(), 2, "once");
 }

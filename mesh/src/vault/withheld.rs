@@ -51,12 +51,12 @@ pub(super) struct SecretAge {
     pub is_newer_than_broker: bool,
     /// It was stored since the vault has started, or in an external store, so it is from no backup.
     pub is_current: bool,
-    /// The same for its staged value.
+    /// Like `is_current`, for its staged value.
     pub is_staged_current: bool,
 }
 
 /// The secrets that `history` shows not to fit the declaration. `ages` has those that the store knows.
-pub(super) fn misfits(
+pub(super) fn secrets_to_withhold(
     record: &ModuleChanges,
     history: &ModuleHistory,
     ages: &BTreeMap<String, SecretAge>,
@@ -109,8 +109,8 @@ impl Vault {
         let mut ages = BTreeMap::<String, SecretAge>::new();
         for row in rows {
             let name = row.strip_prefix(STAGED).unwrap_or(row);
-            let change = self.change_of(row);
-            let is_current = change > self.opened_at || !self.has_own_values();
+            let change = self.last_change_of(row);
+            let is_current = change > self.opened_at || !self.stores_values_locally();
 
             let age = ages.entry(name.to_owned()).or_default();
             age.changed = age.changed.max(change);

@@ -31,31 +31,31 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher: AssignmentWatcher) {
     // After a restart, forget the assignments and load all of them again. Otherwise, those removed in the
     // meantime would remain.
-    service.assigned.send_replace(None);
+    service.assignments_revision.send_replace(None);
     service.vault().forget_assignments();
 
-    let mut highest = 0;
+    let mut latest_revision = 0;
     loop {
-        // The machine and module of each assignment whose groups have changed. A group of machines can have
-        // its own value of a secret, so these may now get another.
-        let mut moved = Vec::new();
+        // A group can have its own value of a secret, so a machine whose groups have changed may now get
+        // another.
+        let mut regrouped = Vec::new();
 
         for update in watcher.next().await {
             match update {
                 Assigned::Put { assignment, revision, value, .. } => {
-                    let place = (assignment.node.clone(), assignment.module.clone());
+                    let node_and_module = (assignment.node.clone(), assignment.module.clone());
                     let groups = AssignmentScope::read(&value).and_then(|scope| scope.groups);
                     {
                         let assignments = &mut service.vault().assignments;
                         assignments.put(*assignment);
-                        let has_moved = assignments.set_groups(place.clone(), groups);
-                        if has_moved {
-                            moved.push(place);
+                        let has_other_groups = assignments.set_groups(node_and_module.clone(), groups);
+                        if has_other_groups {
+                            regrouped.push(node_and_module);
                         }
                     }
 
-                    highest = revision;
-                    note_assignments_revision(service, highest);
+                    latest_revision = revision;
+                    note_assignments_revision(service, latest_revision);
                 }
                 Assigned::Gone(key) => {
                     if let Some([node, module]) = key::parts(&key) {
@@ -63,24 +63,24 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
                     }
                 }
                 Assigned::Refused { .. } => {}
-                Assigned::Loaded => finish_loading(service, highest).await,
+                Assigned::Loaded => finish_loading(service, latest_revision).await,
                 Assigned::Restored { revision } => {
                     // If the bucket was restored from a backup, its revisions continue from the backup's.
-                    highest = revision;
-                    finish_loading(service, highest).await;
+                    latest_revision = revision;
+                    finish_loading(service, latest_revision).await;
                 }
             }
         }
 
-        if !moved.is_empty() {
-            announce_groups(service, moved).await;
+        if !regrouped.is_empty() {
+            announce_groups(service, regrouped).await;
         }
     }
 }
 
 /// Wakes the requests that wait for this revision of the assignments, unless these are still being loaded.
 fn note_assignments_revision(service: &VaultService, revision: u64) {
-    service.assigned.send_if_modified(|known| match known {
+    service.assignments_revision.send_if_modified(|known| match known {
         Some(known) if *known != revision => {
             *known = revision;
             true
@@ -92,7 +92,7 @@ fn note_assignments_revision(service: &VaultService, revision: u64) {
 /// Announces the changes that were made while the assignments were unknown, and lets requests proceed.
 async fn finish_loading(service: &Arc<VaultService>, revision: u64) {
     let now = service.now();
-    match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
+    match service.on_vault(move |vault| Ok(vault.finish_loading_assignments(now)?)).await {
         Ok(()) => service.changed.notify_one(),
         Err(error) => tracing::error!(
             error = causes(&error),
@@ -101,13 +101,13 @@ async fn finish_loading(service: &Arc<VaultService>, revision: u64) {
         ),
     }
 
-    service.assigned.send_replace(Some(revision));
+    service.assignments_revision.send_replace(Some(revision));
 }
 
-async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String)>) {
+async fn announce_groups(service: &Arc<VaultService>, regrouped: Vec<(String, String)>) {
     let now = service.now();
 
-    match service.on_vault(move |vault| Ok(vault.announce_groups(&moved, now)?)).await {
+    match service.on_vault(move |vault| Ok(vault.announce_groups(&regrouped, now)?)).await {
         Ok(()) => service.changed.notify_one(),
         Err(error) => tracing::error!(
             error = causes(&error),
@@ -136,7 +136,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, connection: &B
 
         // Standby vaults compare their secrets with a digest in the lease before they take over, so it is
         // renewed at once.
-        service.lease_is_old.notify_one();
+        service.lease_needs_renewal.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
             if let Err(error) = publish_confirmed(&jetstream, subject.clone(), payload).await {
                 tracing::debug!(%error, "could not publish the notification of a changed secret, will retry");

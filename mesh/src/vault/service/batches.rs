@@ -18,7 +18,7 @@ use super::editor::ModuleEditor;
 use super::operations::VaultService;
 use super::restore::MAX_NAMED;
 use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent, new_batch_id};
-use crate::vault::withheld::misfits;
+use crate::vault::withheld::secrets_to_withhold;
 use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 
 /// When machines get new values.
@@ -138,7 +138,7 @@ impl VaultService {
             if is_expected {
                 // This comes first, so that no machine gets a secret with a batch that it doesn't fit.
                 if let Some(history) = history {
-                    editor.take_history(&module, *history).await?;
+                    editor.apply_history(&module, *history).await?;
                 }
                 editor.carry_out(ChangeEvent::Activate { expected, active, declared }).await?;
                 self.changed.notify_one();
@@ -152,7 +152,7 @@ impl VaultService {
 impl Vault {
     /// The modules that have a record or a secret.
     fn list_modules(&mut self) -> Result<BTreeMap<String, ListedModule>, StorageError> {
-        let mut records = self.all_changes()?;
+        let mut records = self.all_module_records()?;
         let with_secrets: BTreeSet<_> = self.store.rows_below("own/").map(|name| module_of(name)).collect();
         for module in with_secrets {
             records.entry(module.to_owned()).or_default();
@@ -168,17 +168,17 @@ impl Vault {
         Ok(listed.collect())
     }
 
-    /// No history has the ID of an unconfirmed module, so the vault is given the present one.
+    /// A module that awaits its history gets an ID that no history has, so that `serve` sends the present one.
     fn history_id(&self, module: &str, history: &ModuleHistory) -> TextId {
-        if self.unconfirmed.contains(module) { TextId(0) } else { history.id() }
+        if self.modules_awaiting_history.contains(module) { TextId(0) } else { history.id() }
     }
 }
 
 impl ModuleEditor<'_> {
     /// Records what the declaration says about the module, and withholds the secrets that don't fit it.
-    async fn take_history(&mut self, module: &str, history: ModuleHistory) -> Result<(), SecretError> {
+    async fn apply_history(&mut self, module: &str, history: ModuleHistory) -> Result<(), SecretError> {
         let ages = self.service.vault().secret_ages(module, &history);
-        let withheld = misfits(self.record(), &history, &ages);
+        let withheld = secrets_to_withhold(self.record(), &history, &ages);
         for name in withheld.keys().take(MAX_NAMED) {
             tracing::error!(
                 name,
@@ -189,7 +189,7 @@ impl ModuleEditor<'_> {
         }
 
         self.apply(ChangeEvent::Declared(history, withheld)).await?;
-        self.service.vault().unconfirmed.remove(module);
+        self.service.vault().modules_awaiting_history.remove(module);
         Ok(())
     }
 

@@ -60,20 +60,20 @@ pub(super) struct ModuleEditor<'a> {
 impl VaultService {
     /// Waits until the module's secrets can be changed, and finishes a change that was interrupted.
     pub(super) async fn edit(self: &Arc<Self>, module: &str) -> Result<ModuleEditor<'_>, SecretError> {
-        let mut editor = self.edit_unfinished(module).await?;
+        let mut editor = self.edit_without_finishing(module).await?;
         editor.finish().await?;
         Ok(editor)
     }
 
     /// Like [`Self::edit`], for a record whose interrupted change may be out of date.
-    pub(super) async fn edit_unfinished(
+    pub(super) async fn edit_without_finishing(
         self: &Arc<Self>,
         module: &str,
     ) -> Result<ModuleEditor<'_>, SecretError> {
         let guard = self.locks.of(module).write_owned().await;
 
         let name = module.to_owned();
-        let record = self.on_vault(move |vault| Ok(vault.changes_of(&name)?)).await?;
+        let record = self.on_vault(move |vault| Ok(vault.module_record(&name)?)).await?;
         Ok(ModuleEditor {
             service: self,
             module: module.to_owned(),
@@ -119,7 +119,7 @@ impl ModuleEditor<'_> {
         };
 
         let now = self.service.now();
-        let previous = self.service.values(now).before(&intent.values).await?;
+        let previous = self.service.values(now).values_to_restore(&intent.values).await?;
         self.save(begun.next(ChangeEvent::Observed(previous), now), StagedValues::new()).await?;
         self.finish().await
     }
@@ -136,7 +136,7 @@ impl ModuleEditor<'_> {
             }
             // Trying again would block the module's secrets for good.
             Err(refusal @ SecretError::External(ExternalError::Refused(_))) if !intent.is_single_step() => {
-                self.take_back(intent).await?;
+                self.revert_partial_write(intent).await?;
                 self.apply(ChangeEvent::Cancelled).await?;
                 Err(refusal)
             }
@@ -186,7 +186,9 @@ impl ModuleEditor<'_> {
         let saved = Arc::clone(&record);
         let module = self.module.clone();
         let by = self.by.clone();
-        self.service.on_vault(move |vault| vault.save_changes(&module, saved, values, &by, now)).await?;
+        self.service
+            .on_vault(move |vault| vault.save_module_record(&module, saved, values, &by, now))
+            .await?;
 
         self.record = record;
         Ok(())
@@ -232,7 +234,7 @@ impl ModuleEditor<'_> {
     }
 
     /// Undoes the part of a change that the store accepted before it refused the rest.
-    async fn take_back(&self, intent: &WriteIntent) -> Result<(), SecretError> {
+    async fn revert_partial_write(&self, intent: &WriteIntent) -> Result<(), SecretError> {
         let values = self.service.values(self.service.now());
 
         for (name, value) in &intent.previous {
@@ -271,7 +273,7 @@ impl ModuleEditor<'_> {
 }
 
 /// Finishes the changes that a crash or an outage of the store has interrupted. Never ends.
-pub(super) async fn keep_finishing(service: &Arc<VaultService>) {
+pub(super) async fn finish_interrupted_changes(service: &Arc<VaultService>) {
     // Can't fail, because the sender lives as long as `service`.
     let _ = service.is_compared.subscribe().wait_for(|is_compared| *is_compared).await;
 
@@ -286,7 +288,7 @@ pub(super) async fn keep_finishing(service: &Arc<VaultService>) {
 impl VaultService {
     /// Tries each module, and returns the last failure.
     pub(crate) async fn finish_changes(self: &Arc<Self>) -> Result<(), SecretError> {
-        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
+        let records = self.on_vault(|vault| Ok(vault.all_module_records()?)).await?;
 
         let mut result = Ok(());
         for (module, _) in records.iter().filter(|(_, record)| record.writing.is_some()) {

@@ -53,8 +53,7 @@ pub trait ExternalStore: Send + Sync {
     }
 }
 
-/// The content of the row that marks a store for external values.
-const KV: &[u8] = b"kv-v2";
+const EXTERNAL_ROW_CONTENT: &[u8] = b"kv-v2";
 /// Number of attempts to read a value that isn't older than the last known one.
 const READ_TRIES: usize = 2;
 /// Number of attempts to write a value if others write it at the same time.
@@ -125,7 +124,7 @@ impl ValueStore for ExternalValues<'_> {
         Box::pin(self.check_all())
     }
 
-    fn before<'a>(&'a self, values: &'a [NewValue]) -> ValueReply<'a, PreviousValues> {
+    fn values_to_restore<'a>(&'a self, values: &'a [NewValue]) -> ValueReply<'a, PreviousValues> {
         Box::pin(async move {
             let mut previous = PreviousValues::new();
             for new in values.iter().filter(|new| new.staged_in.is_none()) {
@@ -166,8 +165,8 @@ impl ValueStore for ExternalValues<'_> {
 }
 
 impl ExternalValues<'_> {
-    /// Reads the first of `access.names` that exists; they are the names under which the requested secret
-    /// may be stored. If none does, and it is a credential that the vault creates, it is generated.
+    /// Reads the first of `access.names` that exists. If none does, and it is a credential that the vault
+    /// creates, it is generated.
     async fn find_first(
         &self,
         requester: &Requester,
@@ -176,7 +175,7 @@ impl ExternalValues<'_> {
         // The first name is the one to generate, and writing it needs the number of its last version.
         let mut first_absent = None;
         for name in &access.names {
-            match self.read_noted(name, access).await? {
+            match self.read_and_note_version(name, access).await? {
                 ReadValue::Found(found) => return Ok(Some(found)),
                 ReadValue::Absent(last) => first_absent = first_absent.or(Some((name, last))),
             }
@@ -208,7 +207,7 @@ impl ExternalValues<'_> {
 
                 let version = self.service.on_vault(move |vault| {
                     vault.note_version(&name, &written, true, now)?;
-                    let version = vault.change_of(&name);
+                    let version = vault.last_change_of(&name);
                     vault.record_generated(&requester, &name, version, now)?;
                     Ok(version)
                 });
@@ -216,7 +215,7 @@ impl ExternalValues<'_> {
             }
             // Two modules share such a credential, and the other one's request has generated it first. Use
             // that value.
-            Err(ExternalError::Conflict) => match self.read_noted(name, access).await? {
+            Err(ExternalError::Conflict) => match self.read_and_note_version(name, access).await? {
                 ReadValue::Found(found) => Ok(found),
                 ReadValue::Absent(_) => Err(ExternalError::Conflict.into()),
             },
@@ -225,14 +224,14 @@ impl ExternalValues<'_> {
     }
 
     /// Reads a value and records its version.
-    async fn read_noted(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
+    async fn read_and_note_version(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
         let now = self.now;
 
         // A value may have been read before a change that was recorded in the meantime, so an older one is
         // read again.
         for _ in 0..READ_TRIES {
             let row = name.to_owned();
-            let change = self.service.on_vault(move |vault| Ok(vault.change_of(&row))).await?;
+            let change = self.service.on_vault(move |vault| Ok(vault.last_change_of(&row))).await?;
 
             let row = name.to_owned();
             match self.store.read(name).await? {
@@ -242,7 +241,7 @@ impl ExternalValues<'_> {
                         let order = vault.note_version(&row, &version, false, now)?;
                         // All names count, with their deletions. So the number also rises when one value is
                         // deleted and an older one takes its place.
-                        Ok((order, vault.store.version_among(&names)))
+                        Ok((order, vault.store.highest_version_of(&names)))
                     });
 
                     let (order, version) = noted.await?;
@@ -275,7 +274,7 @@ impl ExternalValues<'_> {
         };
         let (row, new) = (name.to_owned(), value.clone());
         let previous =
-            self.service.on_vault(move |vault| Ok(vault.previous_after(&row, stored, &new)?)).await?;
+            self.service.on_vault(move |vault| Ok(vault.previous_value_after(&row, stored, &new)?)).await?;
 
         let change = self.write_latest(name, value, deposit).await?;
         let (row, now) = (name.to_owned(), self.now);
@@ -297,7 +296,7 @@ impl ExternalValues<'_> {
             if let Some(requester) = deposit {
                 let row = name.to_owned();
                 let requester = requester.clone();
-                self.service.on_vault(move |vault| vault.check_latest(&row, &requester)).await?;
+                self.service.on_vault(move |vault| vault.reject_older_deposit(&row, &requester)).await?;
             }
 
             match self.store.write(name, value, last).await {
@@ -306,7 +305,7 @@ impl ExternalValues<'_> {
                     let now = self.now;
                     let noted = self.service.on_vault(move |vault| {
                         vault.note_version(&row, &version, true, now)?;
-                        Ok(vault.change_of(&row))
+                        Ok(vault.last_change_of(&row))
                     });
                     return noted.await;
                 }
@@ -352,7 +351,7 @@ impl ExternalValues<'_> {
     async fn check(&self, name: String) -> Result<(), SecretError> {
         let now = self.now;
         let row = name.clone();
-        let change = self.service.on_vault(move |vault| Ok(vault.change_of(&row))).await?;
+        let change = self.service.on_vault(move |vault| Ok(vault.last_change_of(&row))).await?;
 
         let metadata = match self.store.metadata(&name).await {
             Ok(metadata) => metadata,
@@ -416,7 +415,7 @@ pub(super) async fn poll_external(service: &Arc<VaultService>) {
 
     loop {
         // Can't fail, because the sender lives as long as `service`.
-        let _ = service.assigned.subscribe().wait_for(Option::is_some).await;
+        let _ = service.assignments_revision.subscribe().wait_for(Option::is_some).await;
         let checked = ExternalValues { service, store, now: service.now() }.refresh().await;
         service.changed.notify_one();
 
@@ -461,7 +460,7 @@ pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Resu
             ))
         }
         (false, true) => {
-            let mark = SecretValue::new(KV.to_vec());
+            let mark = SecretValue::new(EXTERNAL_ROW_CONTENT.to_vec());
             store.put(EXTERNAL_ROW, &mark, WallClock::from_seconds(0), &[]).map(drop)
         }
     }
@@ -470,13 +469,13 @@ pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Resu
 impl Vault {
     /// Records the version of a value found in the external store. A new version is announced as a change.
     ///
-    /// `is_ours` means that the vault wrote this version itself. It then counts as new even if it looks
-    /// older, as it can after the external store was restored from a backup.
+    /// A version that the vault has written counts as new even if it looks older, as it can after the external
+    /// store was restored from a backup.
     fn note_version(
         &mut self,
         name: &str,
         version: &ExternalVersion,
-        is_ours: bool,
+        is_written_by_vault: bool,
         now: WallClock,
     ) -> Result<VersionOrder, StorageError> {
         let known = self.store.get(name)?;
@@ -485,7 +484,7 @@ impl Vault {
         let order = version.compare(known.as_ref());
         let is_change = match order {
             VersionOrder::Newer => true,
-            VersionOrder::Older => is_ours,
+            VersionOrder::Older => is_written_by_vault,
             VersionOrder::Same => false,
         };
         if is_change {
@@ -498,7 +497,7 @@ impl Vault {
     /// Records that a value doesn't exist in the external store. `change` is the value's last change number
     /// before the check; the result is ignored if the value changed since then.
     fn note_absent(&mut self, name: &str, change: u64, now: WallClock) -> Result<(), StorageError> {
-        if self.change_of(name) == change {
+        if self.last_change_of(name) == change {
             self.delete_value(name, now)?;
         }
         Ok(())

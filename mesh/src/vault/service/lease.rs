@@ -25,7 +25,7 @@ use crate::logged::OrLog as _;
 /// The interval at which the lease is renewed, or read by a standby.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A standby may take over when the message hasn't changed for this long.
-const LEASE: Duration = Duration::from_secs(5);
+const LEASE_DURATION: Duration = Duration::from_secs(5);
 /// Maximum size of a lease, in bytes.
 const MAX_MESSAGE: usize = 1_024;
 
@@ -64,18 +64,17 @@ impl Lease {
 
 /// What a vault has seen of another.
 #[derive(Default)]
-struct Rival {
+struct OtherVault {
     /// The revision of its message, and since when that is the last.
     last: Option<(u64, Instant)>,
     /// Its last message, which the broker may lose.
     lease: Option<Lease>,
-    /// It was running at the same time as this one.
-    was_alive: bool,
+    ran_concurrently: bool,
     /// The error about its different secrets has been logged.
     has_logged_mismatch: bool,
 }
 
-impl Rival {
+impl OtherVault {
     /// Records its current lease. A second revision shows that it is running.
     fn observe(&mut self, lease: Lease, revision: u64) {
         self.lease = Some(lease);
@@ -86,14 +85,14 @@ impl Rival {
         let has_renewed = self.last.is_some();
         self.last = Some((revision, Instant::now()));
 
-        if has_renewed && !self.was_alive {
-            self.was_alive = true;
+        if has_renewed && !self.ran_concurrently {
+            self.ran_concurrently = true;
             tracing::warn!("another vault is active for this mesh, so this vault is a standby");
         }
     }
 
     fn has_expired(&self) -> bool {
-        self.last.is_some_and(|(_, since)| since.elapsed() >= LEASE)
+        self.last.is_some_and(|(_, since)| since.elapsed() >= LEASE_DURATION)
     }
 }
 
@@ -104,9 +103,9 @@ pub(super) async fn keep_lease(
     mut own: Lease,
 ) -> Result<(), String> {
     let subject = secret_changed_subject(SECRET_CHANGED, "lease", "lease");
-    // The revision of this vault's last message, while it holds the lease.
-    let mut held = None;
-    let mut rival = Rival::default();
+    // `None` unless this vault holds the lease.
+    let mut held_revision = None;
+    let mut other_vault = OtherVault::default();
 
     loop {
         let secrets = service.on_vault(|vault| Ok(vault.store.secrets().id())).await.ok();
@@ -117,14 +116,14 @@ pub(super) async fn keep_lease(
             own.displaced = None;
         }
 
-        let revision = match held {
+        let revision = match held_revision {
             Some(revision) => Some(revision),
-            None => claim(&service, &connection, &subject, &mut own, &mut rival).await,
+            None => claimable_revision(&service, &connection, &subject, &mut own, &mut other_vault).await,
         };
         if let Some(revision) = revision {
             match write_lease(&connection, &subject, &own, revision).await {
-                Ok(revision) => held = Some(revision),
-                Err(BrokerError::Changed(_)) => held = None,
+                Ok(revision) => held_revision = Some(revision),
+                Err(BrokerError::Changed(_)) => held_revision = None,
                 Err(error) => {
                     tracing::debug!(
                         error = causes(&error),
@@ -134,8 +133,8 @@ pub(super) async fn keep_lease(
             }
         }
 
-        if held.is_some() {
-            rival = Rival::default();
+        if held_revision.is_some() {
+            other_vault = OtherVault::default();
             let previous_role = service.role.send_replace(VaultRole::Active);
             if previous_role == VaultRole::Standby {
                 tracing::info!("this standby vault has become the active vault");
@@ -150,7 +149,7 @@ pub(super) async fn keep_lease(
         // A change of the secrets ends the pause. If this vault stopped before its lease showed the change, a
         // standby with the old secrets would take over.
         let pause = if role == VaultRole::Starting { HEARTBEAT / 5 } else { HEARTBEAT };
-        let _ = timeout(pause, service.lease_is_old.notified()).await;
+        let _ = timeout(pause, service.lease_needs_renewal.notified()).await;
     }
 }
 
@@ -168,7 +167,7 @@ async fn write_lease(
 }
 
 /// Whether an ID in a lease is that of this vault's secrets. Up to version 0.2, it is a hash of their list.
-async fn has_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
+async fn matches_own_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
     let compared = service.on_vault(move |vault| {
         Ok(id == vault.store.secrets().id() || id == TextId::of(format!("{:?}", vault.list())))
     });
@@ -177,12 +176,12 @@ async fn has_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
 
 /// Reads the lease, and returns its revision if this vault may replace it. Makes this vault a standby if the
 /// lease is another's.
-async fn claim(
+async fn claimable_revision(
     service: &Arc<VaultService>,
     connection: &BrokerConnection,
     subject: &str,
     own: &mut Lease,
-    rival: &mut Rival,
+    other_vault: &mut OtherVault,
 ) -> Option<u64> {
     let target =
         StreamFilter { stream: CHANGED_STREAM.to_owned(), filter: subject.to_owned(), is_bucket: false };
@@ -190,7 +189,7 @@ async fn claim(
         read_all(connection, &target, DeliverPolicy::Last, 1, MAX_MESSAGE).await.or_log("read the lease")
     else {
         // The time in which the lease can't be read doesn't count towards its expiry.
-        rival.last = None;
+        other_vault.last = None;
         return None;
     };
 
@@ -200,7 +199,7 @@ async fn claim(
         found.first().and_then(|entry| decode::<Lease>(entry.body.as_ref()?).or_log("read the lease"));
     if other.is_none() && role == VaultRole::Standby {
         // If the broker has lost the message, the active vault has the usual time to write it again.
-        other = rival.lease;
+        other = other_vault.lease;
     }
     let Some(other) = other else { return Some(revision) };
 
@@ -210,19 +209,20 @@ async fn claim(
         return Some(revision);
     }
 
-    // The other vault has only stood in for this one.
+    // The other vault only replaced this one while it was stopped.
     if let Some(displaced) = other.displaced
-        && has_secrets(service, displaced).await
+        && matches_own_secrets(service, displaced).await
     {
         return Some(revision);
     }
 
-    rival.observe(other, revision);
-    let has_expired = rival.has_expired();
+    other_vault.observe(other, revision);
+    let has_expired = other_vault.has_expired();
 
     // A restored broker has the message of an earlier run. Only a clone of this machine would go on writing
     // it.
-    let is_earlier_run = role == VaultRole::Active && other.store == own.store && !rival.was_alive;
+    let is_earlier_run =
+        role == VaultRole::Active && other.store == own.store && !other_vault.ran_concurrently;
     if is_earlier_run {
         return has_expired.then_some(revision);
     }
@@ -232,7 +232,7 @@ async fn claim(
         return None;
     }
 
-    let has_taken_over = try_take_over(service, own, &other, rival).await;
+    let has_taken_over = try_take_over(service, own, &other, other_vault).await;
     has_taken_over.then_some(revision)
 }
 
@@ -242,15 +242,15 @@ async fn try_take_over(
     service: &Arc<VaultService>,
     own: &mut Lease,
     other: &Lease,
-    rival: &mut Rival,
+    other_vault: &mut OtherVault,
 ) -> bool {
     // Vaults with an external store share their values. Otherwise, a standby with other secrets would change
     // the files of all machines, so it waits for an operator. A vault that never saw the other one run is
     // taken to be its intended replacement.
-    let secrets_differ = service.external.is_none() && !has_secrets(service, other.secrets).await;
-    if secrets_differ && rival.was_alive {
-        if !rival.has_logged_mismatch {
-            rival.has_logged_mismatch = true;
+    let secrets_differ = service.external.is_none() && !matches_own_secrets(service, other.secrets).await;
+    if secrets_differ && other_vault.ran_concurrently {
+        if !other_vault.has_logged_mismatch {
+            other_vault.has_logged_mismatch = true;
             tracing::error!(
                 "the active vault has stopped, but this standby does not take over, because its store has \
                  different secrets: restore the active vault's store here, or restart this vault to serve its \

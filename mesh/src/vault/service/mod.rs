@@ -43,14 +43,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use self::announcements::{announce_changes, follow_assignments};
-use self::editor::keep_finishing;
+use self::editor::finish_interrupted_changes;
 use self::external::{check_location, poll_external};
 use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
 use self::queries::QueryResponder;
 use self::requests::serve_requests;
 use self::restore::{compare_with_broker, publish_marks};
-use self::serve::{ServeSide, answer_service};
+use self::serve::{ServeAccess, answer_service};
 use crate::broker::assigned::AssignmentWatcher;
 use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, ConnectionError, ConnectionSettings, Credentials};
@@ -71,7 +71,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const SOCKET_MODE: u32 = 0o600;
 /// Extension of the file that records the seen assignments, so that older ones are rejected after a restart.
 /// It is next to the store.
-const SEEN: &str = "seen.json";
+const SEEN_VERSIONS_EXTENSION: &str = "seen.json";
 
 /// The default socket for operators.
 pub(crate) const SOCKET: &str = "/run/quartermaster-vault/admin.sock";
@@ -190,17 +190,17 @@ impl RunningVault {
 
 /// Runs the vault on the current actix system until `stop` resolves.
 ///
-/// `begun` is called when the vault is listening. NATS and the external store may be unreachable.
+/// `on_started` is called when the vault is listening. NATS and the external store may be unreachable.
 pub async fn run(
     settings: VaultConfig,
     clock: Clock,
-    begun: impl FnOnce(RunningVault),
+    on_started: impl FnOnce(RunningVault),
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
     // The tasks open these two files later: the seen assignments, and the list of machines that have joined.
     // One that they couldn't read must stop the start.
-    let seen = settings.store.with_extension(SEEN);
-    SeenVersions::check_format(&seen)?;
+    let seen_file = settings.store.with_extension(SEEN_VERSIONS_EXTENSION);
+    SeenVersions::check_format(&seen_file)?;
     let member_cache = settings.store.with_extension(MemberCache::FILE);
     MemberCache::open(&member_cache, &[]).map_err(ServiceError::file(&member_cache))?;
 
@@ -224,9 +224,9 @@ pub async fn run(
     let account_key =
         settings.connection.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
     // What the vault needs to answer `serve`, and to verify by itself which machines have joined.
-    let side = match account_key {
+    let serve_access = match account_key {
         Some(account_key) if service.has_rollouts => {
-            Some(ServeSide { trust: settings.trust, pins: pins.clone(), account_key, member_cache })
+            Some(ServeAccess { trust: settings.trust, pins: pins.clone(), account_key, member_cache })
         }
         _ => None,
     };
@@ -235,9 +235,9 @@ pub async fn run(
     let connection = BrokerConnection::connect(settings.connection).await?;
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
-    let own_broker = side.map(|side| (side, Lease::new(&settings.store)));
+    let own_broker = serve_access.map(|serve_access| (serve_access, Lease::new(&settings.store)));
     let queries = QueryResponder { pins: pins.clone(), connection: connection.clone() };
-    let mut tasks = answering_tasks(&service, &connection, pins, seen, own_broker);
+    let mut tasks = answering_tasks(&service, &connection, pins, seen_file, own_broker);
     tasks.add("vault-admin", &service, move |service| {
         admin::serve(Arc::clone(&socket), service, queries.clone())
     });
@@ -249,16 +249,16 @@ pub async fn run(
         });
     }
 
-    let overseer = tasks.supervise("vault");
+    let supervisor = tasks.supervise("vault");
     tracing::info!(socket = %socket_path.display(), "the vault is listening");
     // A weak reference, so that it doesn't keep the store open.
-    begun(RunningVault { heartbeat: overseer.heartbeat(), service: Arc::downgrade(&service) });
+    on_started(RunningVault { heartbeat: supervisor.heartbeat(), service: Arc::downgrade(&service) });
 
     tokio::pin!(stop);
     let ended = loop {
         tokio::select! {
             () = &mut stop => break Ok(()),
-            ended = overseer.ended() => break Err(ServiceError::Fatal(ended.to_string())),
+            ended = supervisor.ended() => break Err(ServiceError::Fatal(ended.to_string())),
             _ = hangups.recv() => {
                 if let Err(error) = service.vault().audit.reopen() {
                     tracing::warn!(%error, "could not reopen the audit log");
@@ -267,8 +267,8 @@ pub async fn run(
         }
     };
 
-    overseer.stop(STOP_TIMEOUT).await;
-    drop(overseer);
+    supervisor.stop(STOP_TIMEOUT).await;
+    drop(supervisor);
     drop(service);
 
     // Remove the socket, because the vault no longer answers.
@@ -283,49 +283,58 @@ fn answering_tasks(
     service: &Arc<VaultService>,
     connection: &BrokerConnection,
     pins: Vec<PublicNkey>,
-    seen: PathBuf,
-    own_broker: Option<(ServeSide, Lease)>,
+    seen_file: PathBuf,
+    own_broker: Option<(ServeAccess, Lease)>,
 ) -> Tasks {
     let mut tasks = Tasks::default();
     let shared = (Arc::clone(service), connection.clone());
 
-    tasks.add("vault", &(shared.clone(), pins, seen), async |((service, connection), pins, seen)| {
-        let answer = async || {
-            let assignments = AssignmentWatcher::new(
-                connection.clone(),
-                None,
-                pins.clone(),
-                SeenVersions::open(seen.clone()),
-            );
-
-            service.is_compared.send_replace(false);
-            let announce = async {
-                let unmarked = compare_with_broker(&service, &connection).await;
-                futures::join!(
-                    announce_changes(&service, &connection),
-                    publish_marks(&service, &connection, unmarked)
+    tasks.add(
+        "vault",
+        &(shared.clone(), pins, seen_file),
+        async |((service, connection), pins, seen_file)| {
+            let answer = async || {
+                let assignments = AssignmentWatcher::new(
+                    connection.clone(),
+                    None,
+                    pins.clone(),
+                    SeenVersions::open(seen_file.clone()),
                 );
-            };
-            futures::join!(
-                follow_assignments(&service, assignments),
-                serve_requests(&service, &connection),
-                announce,
-                poll_external(&service),
-                keep_finishing(&service),
-            );
-            Ok(())
-        };
-        while_active(&service, answer).await
-    });
 
-    if let Some((side, lease)) = own_broker {
+                service.is_compared.send_replace(false);
+                let announce = async {
+                    let unmarked = compare_with_broker(&service, &connection).await;
+                    futures::join!(
+                        announce_changes(&service, &connection),
+                        publish_marks(&service, &connection, unmarked)
+                    );
+                };
+                futures::join!(
+                    follow_assignments(&service, assignments),
+                    serve_requests(&service, &connection),
+                    announce,
+                    poll_external(&service),
+                    finish_interrupted_changes(&service),
+                );
+                Ok(())
+            };
+            while_active(&service, answer).await
+        },
+    );
+
+    if let Some((serve_access, lease)) = own_broker {
         // A vault is active by default. This one must get the lease first.
         service.role.send_replace(VaultRole::Starting);
         tasks
             .add("vault-lease", &shared, move |(service, connection)| keep_lease(service, connection, lease));
-        tasks.add("vault-rollouts", &(shared, side), async |((service, connection), side)| {
-            while_active(&service, async || answer_service(&service, &connection, &side).await).await
-        });
+        tasks.add(
+            "vault-rollouts",
+            &(shared, serve_access),
+            async |((service, connection), serve_access)| {
+                while_active(&service, async || answer_service(&service, &connection, &serve_access).await)
+                    .await
+            },
+        );
     }
 
     if let Some(gauge) = service.metrics.as_ref().map(|metrics| metrics.connected.clone()) {

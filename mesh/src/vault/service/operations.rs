@@ -38,9 +38,9 @@ pub(in crate::vault) struct VaultService {
     pub(super) changed: Notify,
     /// Signals that the secrets have changed, so that the lease, which shows standby vaults their digest,
     /// must be renewed.
-    pub(super) lease_is_old: Notify,
+    pub(super) lease_needs_renewal: Notify,
     /// The revision of the known assignments, which say what machines may read; `None` until all are loaded.
-    pub(super) assigned: watch::Sender<Option<u64>>,
+    pub(super) assignments_revision: watch::Sender<Option<u64>>,
     /// The external store did not respond to the last check.
     pub(super) is_unavailable: AtomicBool,
     /// The store's last change when it was opened. If a later one was announced on the broker, the store is
@@ -78,8 +78,7 @@ impl VaultService {
         closing: oneshot::Sender<()>,
     ) -> Self {
         vault.forget_assignments();
-        // Requests that were signed before this start are rejected.
-        vault.begin(clock());
+        vault.reject_requests_signed_before(clock());
 
         Self {
             last_change: AtomicU64::new(vault.store.last_change()),
@@ -88,8 +87,8 @@ impl VaultService {
             external,
             metrics,
             changed: Notify::new(),
-            lease_is_old: Notify::new(),
-            assigned: watch::Sender::new(None),
+            lease_needs_renewal: Notify::new(),
+            assignments_revision: watch::Sender::new(None),
             is_unavailable: AtomicBool::new(false),
             is_restored: AtomicBool::new(false),
             has_rollouts: false,
@@ -109,7 +108,7 @@ impl VaultService {
     pub(super) fn problem(&self) -> Option<&'static str> {
         if *self.role.borrow() == VaultRole::Standby {
             Some("standby: another vault is active")
-        } else if self.assigned.borrow().is_none() {
+        } else if self.assignments_revision.borrow().is_none() {
             Some("waiting for the module assignments")
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             Some("the key-value store is not available")
@@ -171,8 +170,8 @@ impl VaultService {
 
         // This comes before the value is read, so that an old value never gets a newer version or context.
         let checked = self.on_vault(move |vault| {
-            let record = vault.changes_of(&module)?;
-            if record.writing.is_some() || vault.unconfirmed.contains(&module) {
+            let record = vault.module_record(&module)?;
+            if record.writing.is_some() || vault.modules_awaiting_history.contains(&module) {
                 return Ok(None);
             }
 
@@ -193,7 +192,7 @@ impl VaultService {
 
         let found = match access {
             Ok((access, SecretSource::Stored(names))) => {
-                refusal(self.values(now).find(&requester, &ReadAccess { names, ..access }).await)?
+                separate_refusal(self.values(now).find(&requester, &ReadAccess { names, ..access }).await)?
             }
             Ok((_, SecretSource::Staged(value))) => Ok(Some(FoundValue { value, version })),
             // A provider's client of an earlier release would drop the consumer whose credential is absent.
@@ -242,7 +241,9 @@ impl VaultService {
         let sender = requester.clone();
         let deposit = self.on_vault(move |vault| Ok(vault.open_deposit(&sender, &request))).await?;
         let stored = match deposit {
-            Ok((name, value)) => refusal(self.values(now).write(&name, &value, Some(&requester)).await)?,
+            Ok((name, value)) => {
+                separate_refusal(self.values(now).write(&name, &value, Some(&requester)).await)?
+            }
             Err(error) => Err(error.to_string()),
         };
 
@@ -269,7 +270,6 @@ impl VaultService {
         let done = match request {
             _ if is_standby => Err(SecretError::Standby),
             OperatorRequest::Admin(request) => self.carry_out(request).await,
-            // These values are kept aside, and take effect together with the module's other changes.
             OperatorRequest::Revision(RevisionRequest::Prepare { module, values, batch, pace }) => {
                 self.prepare(&module, values, batch, pace).await
             }
@@ -387,8 +387,7 @@ impl VaultService {
     }
 }
 
-/// Separates refusals, which the requester is told, from errors after which it has to retry.
-fn refusal<T>(result: Result<T, SecretError>) -> Result<Result<T, String>, SecretError> {
+fn separate_refusal<T>(result: Result<T, SecretError>) -> Result<Result<T, String>, SecretError> {
     match result {
         Ok(done) => Ok(Ok(done)),
         Err(SecretError::External(ExternalError::Refused(reason))) => Ok(Err(reason)),

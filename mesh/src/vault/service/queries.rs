@@ -70,7 +70,7 @@ impl QueryResponder {
 
     async fn losses(&self, service: &VaultService, mut modules: BTreeSet<String>) -> KnownLosses {
         // A backup has nothing to deliver for a module that no machine has.
-        if service.assigned.borrow().is_some() {
+        if service.assignments_revision.borrow().is_some() {
             modules.retain(|module| service.vault().assignments.nodes_of(module).next().is_some());
         }
 

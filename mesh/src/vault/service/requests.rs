@@ -187,8 +187,8 @@ impl VaultService {
             // would be wrong here: the real client just retries with a new signature.
             Err(RequesterError::Repeated) => return Ok(None),
             Err(error) => {
-                // Its key isn't registered, for example, or its clock is wrong. `Unproven` tells the client
-                // that this is about its identity, and not about its right to the value.
+                // The sender's key isn't registered, for example, or its clock is wrong. `Unproven` tells the
+                // client that this is about its identity, and not about its right to the value.
                 let reason = error.to_string();
                 let reply = match operation {
                     Operation::Get => GetReply::Unproven { reason }.encode(),
@@ -216,7 +216,7 @@ impl VaultService {
         request: GetRequest,
         now: WallClock,
     ) -> Result<Option<LabelledReply>, SecretError> {
-        if !self.has_assignments(request.revision).await || self.require_comparison().await.is_err() {
+        if !self.wait_for_assignments(request.revision).await || self.require_comparison().await.is_err() {
             return Ok(None);
         }
         self.wait_for_comparison().await;
@@ -237,7 +237,7 @@ impl VaultService {
         now: WallClock,
     ) -> Result<Option<LabelledReply>, SecretError> {
         // A deposit names no revision, so any will do.
-        if !self.has_assignments(0).await {
+        if !self.wait_for_assignments(0).await {
             return Ok(None);
         }
 
@@ -280,10 +280,10 @@ impl VaultService {
     /// that. After the timeout, the current ones are used.
     ///
     /// Returns false if the assignments aren't loaded yet.
-    pub(super) async fn has_assignments(&self, revision: u64) -> bool {
-        let mut assigned = self.assigned.subscribe();
+    pub(super) async fn wait_for_assignments(&self, revision: u64) -> bool {
+        let mut assigned = self.assignments_revision.subscribe();
         let known = assigned.wait_for(|known| known.is_some_and(|known| known >= revision));
         let _ = tokio::time::timeout(BEHIND_WAIT, known).await;
-        self.assigned.borrow().is_some()
+        self.assignments_revision.borrow().is_some()
     }
 }

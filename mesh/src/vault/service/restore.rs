@@ -34,7 +34,7 @@ use crate::vault::{Announcement, LAST_CHANGE, SecretError};
 const MAX_MARKS: usize = 256 << 20;
 /// Changes are numbered by their time in milliseconds since 1970. Only a new store has a lower number than
 /// this, a time in 2001.
-const FIRST_TIME: u64 = 1_000_000_000_000;
+const EARLIEST_CHANGE_TIME: u64 = 1_000_000_000_000;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a request waits for the comparison.
 const REQUEST_WAIT: Duration = Duration::from_secs(2);
@@ -51,7 +51,8 @@ impl VaultService {
         waited.map(drop).map_err(|_| SecretError::NotLoaded)
     }
 
-    /// Lets a comparison end that is under way. A slow broker doesn't stop the vault after the first one.
+    /// Waits briefly for a comparison that is under way. After the first one, a slow broker must not stop the
+    /// vault.
     pub(super) async fn wait_for_comparison(&self) {
         let mut is_comparing = self.is_comparing.subscribe();
         let ended = is_comparing.wait_for(|is_comparing| !*is_comparing);
@@ -61,7 +62,7 @@ impl VaultService {
     /// Drops what the records have for these secrets.
     async fn forget_changes(self: &Arc<Self>, names: BTreeSet<String>) -> Result<(), SecretError> {
         for (module, names) in by_module(names) {
-            self.edit_unfinished(&module).await?.apply(ChangeEvent::Outdated(names)).await?;
+            self.edit_without_finishing(&module).await?.apply(ChangeEvent::Outdated(names)).await?;
         }
         Ok(())
     }
@@ -70,7 +71,7 @@ impl VaultService {
     /// of no revision, so machines go on using those.
     async fn withhold(self: &Arc<Self>, names: Vec<String>) -> Result<(), SecretError> {
         for (module, mut names) in by_module(names).into_iter().filter(|(module, _)| !module.is_empty()) {
-            let mut editor = self.edit_unfinished(&module).await?;
+            let mut editor = self.edit_without_finishing(&module).await?;
             // An operator may have set one again in the meantime.
             names.retain(|name| self.vault().is_older_than_mark(name));
             editor.apply(ChangeEvent::Lost(names)).await?;
@@ -102,11 +103,11 @@ impl VaultService {
     }
 
     /// Drops the staged secrets whose rollout has ended, according to a store that vaults share.
-    async fn forget_unshared(self: &Arc<Self>) -> Result<(), SecretError> {
-        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
+    async fn drop_ended_shared_values(self: &Arc<Self>) -> Result<(), SecretError> {
+        let records = self.on_vault(|vault| Ok(vault.all_module_records()?)).await?;
 
         for (module, _) in records.iter().filter(|(_, record)| !record.staged.is_empty()) {
-            let mut editor = self.edit_unfinished(module).await?;
+            let mut editor = self.edit_without_finishing(module).await?;
             let Some(shared) = self.values(self.now()).shared().await? else { return Ok(()) };
 
             // An interrupted change may have shared its values already.
@@ -125,7 +126,7 @@ impl VaultService {
         Ok(())
     }
 
-    /// Takes what the broker knows, and returns the rows for which it lacks a mark.
+    /// Compares the store with the broker's marks, and returns the rows that lack one.
     async fn compare(self: &Arc<Self>, entries: &[StreamEntry]) -> Result<Vec<String>, SecretError> {
         let bodies = entries.iter().filter_map(|entry| entry.body.as_ref());
         let marks: Vec<ChangeMark> = bodies.filter_map(|body| decode(body).ok()).collect();
@@ -144,7 +145,7 @@ impl VaultService {
 
         self.forget_changes(outdated).await?;
         self.withhold(lost).await?;
-        self.forget_unshared().await?;
+        self.drop_ended_shared_values().await?;
         Ok(unmarked)
     }
 }
@@ -194,7 +195,7 @@ pub(super) async fn compare_with_broker(
             Err(ConsumerError::NoStream) => failures = MAX_FAILURES,
             Err(error) => {
                 tracing::debug!(%error, "could not read the published changes, will retry");
-                failures += usize::from(service.assigned.borrow().is_some());
+                failures += usize::from(service.assignments_revision.borrow().is_some());
             }
         }
 
@@ -244,10 +245,10 @@ pub(super) async fn publish_marks(
 
 /// Logs the period that the store lacks, if its last change is older than the last one that was announced.
 fn report_restore(service: &VaultService, entries: &[StreamEntry]) {
-    // `last_change` is the store's last change at startup. `u64::MAX` makes only the first comparison count,
-    // because a later one would find this run's own announcements.
+    // `u64::MAX` makes only the first comparison count, because a later one would find this run's own
+    // announcements.
     let last = service.last_change.swap(u64::MAX, Ordering::Relaxed);
-    let is_new_store = last < FIRST_TIME;
+    let is_new_store = last < EARLIEST_CHANGE_TIME;
 
     let subject = secret_changed_subject(SECRET_CHANGED, LAST_CHANGE, LAST_CHANGE);
     let body = entries.iter().find(|entry| entry.subject == subject).and_then(|entry| entry.body.as_ref());

@@ -29,11 +29,13 @@ impl VaultService {
         if is_first && !self.vault().has_keys() {
             return Ok(false);
         }
-        self.ask_policies(name, if is_first { Vault::first_value_needs_turns } else { Vault::needs_turns })
-            .await
+        self.ask_policies(
+            name,
+            if is_first { Vault::first_value_needs_rollout } else { Vault::new_value_needs_rollout },
+        )
+        .await
     }
 
-    /// The same for its deletion.
     pub(super) async fn deletion_needs_rollout(self: &Arc<Self>, name: &str) -> Result<bool, SecretError> {
         let (_, target) = split_target(name);
         let may_need_one = self.has_rollouts && target.is_some();
@@ -43,13 +45,12 @@ impl VaultService {
 
         // The value that would take its place may just have been written into an external store.
         self.values(self.now()).refresh().await?;
-        self.ask_policies(name, Vault::deletion_needs_turns).await
+        self.ask_policies(name, Vault::deleting_needs_rollout).await
     }
 
     async fn ask_policies(&self, name: &str, ask: fn(&Vault, &str) -> bool) -> Result<bool, SecretError> {
-        // The modules' policies are in their assignments to machines. Any revision of those will do, hence
-        // the 0.
-        if !self.has_assignments(0).await {
+        // The policies are in the assignments, and any revision of those will do.
+        if !self.wait_for_assignments(0).await {
             return Err(SecretError::NotLoaded);
         }
         Ok(ask(&self.vault(), name))
@@ -70,7 +71,7 @@ impl VaultService {
 
     pub(super) async fn list_staged(self: &Arc<Self>) -> Result<ServiceReply, SecretError> {
         self.require_comparison().await?;
-        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
+        let records = self.on_vault(|vault| Ok(vault.all_module_records()?)).await?;
 
         let now = self.now();
         let mut secrets = Vec::new();
@@ -94,7 +95,7 @@ impl VaultService {
         action: StagingAction,
     ) -> Result<ServiceReply, SecretError> {
         self.require_comparison().await?;
-        if !self.has_assignments(0).await {
+        if !self.wait_for_assignments(0).await {
             return Err(SecretError::NotLoaded);
         }
 
@@ -131,7 +132,7 @@ impl VaultService {
         let now = self.now();
         let Some(shared) = self.values(now).shared().await? else { return Ok(()) };
 
-        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
+        let records = self.on_vault(|vault| Ok(vault.all_module_records()?)).await?;
         let mut modules: BTreeMap<_, _> = records.into_keys().map(|module| (module, Vec::new())).collect();
         let staged_in = Some(new_batch_id());
         for (name, value) in shared {
@@ -140,7 +141,7 @@ impl VaultService {
 
         // An interrupted change is replaced too, because the other vault may have changed its values since.
         for (module, values) in modules {
-            let mut editor = self.edit_unfinished(&module).await?;
+            let mut editor = self.edit_without_finishing(&module).await?;
             let mut ended: BTreeSet<_> = editor.record().staged.keys().cloned().collect();
             ended.retain(|name| values.iter().all(|new| new.name != *name));
 

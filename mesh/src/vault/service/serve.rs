@@ -39,16 +39,15 @@ use crate::vault::{SecretError, Vault};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;
-/// Number of members in one reply.
-const PAGE: usize = 200;
+const MEMBERS_PER_PAGE: usize = 200;
 /// An operator's request must arrive within this many seconds, by the two clocks.
-const MAX_SKEW: u64 = 300;
+const MAX_SKEW_SECONDS: u64 = 300;
 /// Largest request of an operator, in bytes. Base64 adds a third to it before it is sent.
 const MAX_SEALED: usize = 2 * 1024 * 1024;
 
 /// What the vault needs to answer these requests.
 #[derive(Clone)]
-pub(super) struct ServeSide {
+pub(super) struct ServeAccess {
     /// Whose proofs are accepted from machines that join.
     pub trust: JoinTrust,
     /// The trusted public keys of the controller, which signs for the operators.
@@ -61,7 +60,7 @@ pub(super) struct ServeSide {
 
 struct Responder<'a> {
     service: &'a Arc<VaultService>,
-    side: &'a ServeSide,
+    serve_access: &'a ServeAccess,
     member_cache: Mutex<MemberCache>,
     /// For operators' requests. It only exists in memory, so that recorded requests can't be read or repeated
     /// later.
@@ -74,19 +73,20 @@ struct Responder<'a> {
 pub(super) async fn answer_service(
     service: &Arc<VaultService>,
     connection: &BrokerConnection,
-    side: &ServeSide,
+    serve_access: &ServeAccess,
 ) -> Result<(), String> {
     let requests = connection.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
     let inbox = Account::Service.inbox_prefix();
 
-    let unreadable = |error| format!("failed to read {}: {error}", side.member_cache.display());
-    let member_cache = Mutex::new(MemberCache::open(&side.member_cache, &side.pins).map_err(unreadable)?);
+    let unreadable = |error| format!("failed to read {}: {error}", serve_access.member_cache.display());
+    let member_cache =
+        Mutex::new(MemberCache::open(&serve_access.member_cache, &serve_access.pins).map_err(unreadable)?);
     let responder =
-        Responder { service, side, member_cache, key: BoxKey::generate(), recent: Mutex::default() };
+        Responder { service, serve_access, member_cache, key: BoxKey::generate(), recent: Mutex::default() };
 
     let answer = async |message: Message| {
-        // A machine can make the broker deliver entries that it has written to this subject, but not with an
-        // inbox of `serve` as their reply subject.
+        // A machine can make the broker deliver its own entries to this subject, but it can't give them an inbox
+        // of `serve` as the reply subject.
         let reply_to = message.reply.filter(|reply| reply.starts_with(&inbox));
         let Some(reply_to) = reply_to else { return };
 
@@ -153,18 +153,17 @@ impl Responder<'_> {
                 }
                 ServiceReply::Done
             }
-            // `access` is the signed list of revoked keys, which is kept in case the broker loses it.
+            // The signed list of revoked keys is kept in case the broker loses it.
             ServiceRequest::Keep(access) => {
                 self.member_cache.lock().offer_access(&access);
                 ServiceReply::Done
             }
             ServiceRequest::ListKept(after) => self.list_cached_members(&after),
-            // A staged secret is a new value that a rollout hands out machine by machine.
             ServiceRequest::ListStaged => service.list_staged().await?,
             ServiceRequest::Staged(secret, action) => service.advance(secret, action).await?,
             ServiceRequest::Status => ServiceReply::Status(self.status()),
             // Until the assignments are loaded, every secret would seem to be denied.
-            ServiceRequest::Versions(_) if service.assigned.borrow().is_none() => {
+            ServiceRequest::Versions(_) if service.assignments_revision.borrow().is_none() => {
                 ServiceReply::Refused(service.status().to_owned())
             }
             ServiceRequest::Versions(used) => {
@@ -189,8 +188,8 @@ impl Responder<'_> {
     /// Registers or removes the key of a member, and keeps the member in the member cache unless it is
     /// ephemeral.
     async fn update_member(&self, member: &MeshMember, now: WallClock) -> Result<ServiceReply, SecretError> {
-        let trust = self.side.trust.clone();
-        let pins = self.side.pins.clone();
+        let trust = self.serve_access.trust.clone();
+        let pins = self.serve_access.pins.clone();
         let copy = member.clone();
         let verdict =
             self.service.on_vault(move |vault| vault.update_member(&copy, &trust, &pins, now)).await?;
@@ -201,8 +200,8 @@ impl Responder<'_> {
             return Ok(ServiceReply::Done);
         }
 
-        let displaced = self.cache_member(member);
-        if let Some(account) = displaced {
+        let account_to_unregister = self.cache_member(member);
+        if let Some(account) = account_to_unregister {
             match self.service.on_vault(move |vault| vault.unregister(&account, now)).await {
                 Ok(()) | Err(SecretError::NoKey(_)) => {}
                 Err(error) => return Err(error),
@@ -217,16 +216,16 @@ impl Responder<'_> {
     fn cache_member(&self, member: &MeshMember) -> Option<String> {
         let mut member_cache = self.member_cache.lock();
 
-        let mut displaced = None;
+        let mut account_to_unregister = None;
         if let Some(known) = member_cache.members.get(member.node()) {
             let has_rejoined = known.removed.is_none() && known.request.keys != member.request.keys;
             if has_rejoined && member_cache.outranks(member, known) && member.removed.is_some() {
-                displaced = Some(Account::Client { node: known.node().to_owned() }.name());
+                account_to_unregister = Some(Account::Client { node: known.node().to_owned() }.name());
             }
         }
 
         member_cache.offer(member);
-        displaced
+        account_to_unregister
     }
 
     /// One page of the member cache: the members after this name. The first page also has the newest list of
@@ -234,7 +233,7 @@ impl Responder<'_> {
     fn list_cached_members(&self, after: &str) -> ServiceReply {
         let member_cache = self.member_cache.lock();
         let following = member_cache.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        let members = following.take(PAGE).map(|(_, member)| member.clone()).collect();
+        let members = following.take(MEMBERS_PER_PAGE).map(|(_, member)| member.clone()).collect();
 
         // A list can exceed a megabyte, so several may not fit in one reply.
         let access = match member_cache.access.first() {
@@ -248,7 +247,7 @@ impl Responder<'_> {
         // Operators have the key of the vault's account too, so they can check that the key is the vault's.
         // The signing key is derived, because a broker can have anything signed with the account's key
         // itself, as a nonce.
-        let signer = self.side.account_key.derive(purpose::VAULT_KEY);
+        let signer = self.serve_access.account_key.derive(purpose::VAULT_KEY);
         let key = signer.sign_record(purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
         let problem = self.service.problem_with_fix();
@@ -260,8 +259,8 @@ impl Responder<'_> {
     /// Verifies and decrypts an operator's request. `now` is in Unix seconds.
     fn open(&self, signed: &SignedText, now: i64) -> Result<OperatorRequest, String> {
         let (at, sealed): (i64, String) =
-            signed.open(&self.side.pins, purpose::ADMINISTRATE).map_err(|error| error.to_string())?;
-        if at.abs_diff(now) > MAX_SKEW {
+            signed.open(&self.serve_access.pins, purpose::ADMINISTRATE).map_err(|error| error.to_string())?;
+        if at.abs_diff(now) > MAX_SKEW_SECONDS {
             return Err(format!(
                 "the clocks of this machine and the vault differ by {} s: synchronize them",
                 at.abs_diff(now)
@@ -269,7 +268,7 @@ impl Responder<'_> {
         }
 
         let mut recent = self.recent.lock();
-        recent.retain(|(at, _)| at.abs_diff(now) <= MAX_SKEW);
+        recent.retain(|(at, _)| at.abs_diff(now) <= MAX_SKEW_SECONDS);
         let is_new = recent.insert((at, TextId::of(&sealed)));
         if !is_new {
             return Err("the request was replayed".to_owned());

@@ -56,8 +56,9 @@ impl VaultService {
             self.accept_rollback(name).await?;
         }
 
-        // `false`: a rollout needn't wait for the sender of this request to start it.
-        Ok(match self.set_all(restored.into_iter().collect(), at_once, false).await? {
+        // A rollout needn't wait for the sender of this request to start it.
+        let is_held = false;
+        Ok(match self.set_all(restored.into_iter().collect(), at_once, is_held).await? {
             AdminReply::Changed { stored, staged } if !kept.is_empty() => {
                 AdminReply::Undone { kept, stored, staged }
             }

@@ -46,8 +46,8 @@ pub(super) trait ValueStore: Send + Sync {
         Box::pin(ready(Ok(())))
     }
 
-    /// What to put back if the store refuses one of these values after it has taken others.
-    fn before<'a>(&'a self, _values: &'a [NewValue]) -> ValueReply<'a, PreviousValues> {
+    /// What to restore if the store refuses one of these values after it has taken others.
+    fn values_to_restore<'a>(&'a self, _values: &'a [NewValue]) -> ValueReply<'a, PreviousValues> {
         Box::pin(ready(Ok(Vec::new())))
     }
 
@@ -116,7 +116,7 @@ impl ValueStore for OwnValues<'_> {
 
         Box::pin(self.service.on_vault(move |vault| {
             if let Some(requester) = &deposit {
-                vault.check_latest(&name, requester)?;
+                vault.reject_older_deposit(&name, requester)?;
             }
             Ok(vault.store_value(&name, &value, now)?)
         }))

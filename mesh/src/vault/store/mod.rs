@@ -103,7 +103,7 @@ fn write_announcements(
 }
 
 /// Adds the name of the row to an error of encryption or decryption.
-fn in_row(name: &str) -> impl FnOnce(SealError) -> StorageError {
+fn row_error(name: &str) -> impl FnOnce(SealError) -> StorageError {
     move |error| StorageError::sealing(&format!("the row of {name}"), error)
 }
 
@@ -136,14 +136,14 @@ impl SecretStore {
         let opened = std::panic::catch_unwind(|| {
             let mut builder = Builder::new();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-            Self::with(builder.create(path)?, path, key)
+            Self::from_database(builder.create(path)?, path, key)
         });
         // redb may panic if the file is damaged.
         opened.unwrap_or_else(|_| Err(StorageError::Corrupt("the file is not a valid database".to_owned())))
     }
 
     /// Creates the tables that are missing, verifies all rows, and converts an earlier format.
-    fn with(database: Database, path: &Path, key: StoreKey) -> Result<Self, StorageError> {
+    fn from_database(database: Database, path: &Path, key: StoreKey) -> Result<Self, StorageError> {
         let transaction = database.begin_write()?;
         let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|value| value.value());
         format::check_up_to(format::VAULT, path.display(), found)?;
@@ -203,7 +203,7 @@ impl SecretStore {
                 Some(Err(SealError::Format)) => {
                     self.unreadable.insert(name.to_owned());
                 }
-                Some(Err(error)) => return Err(in_row(name)(error)),
+                Some(Err(error)) => return Err(row_error(name)(error)),
             }
             self.note_row(name, RowState { version, exists: sealed.is_some() });
         }
@@ -211,9 +211,9 @@ impl SecretStore {
         self.sum = RowSum::of(&self.key, &self.rows);
 
         // A store of an earlier release has the old form of the checksum until its next change.
-        let is_whole =
+        let matches_checksum =
             *expected == self.sum.head(changes) || *expected == migrate::hashed_head(changes, &self.rows);
-        if !is_whole {
+        if !matches_checksum {
             return Err(StorageError::tampered("a row is missing or was replaced by an older one"));
         }
         Ok(())
@@ -241,7 +241,7 @@ impl SecretStore {
         let sealed = row.as_ref().and_then(|row| row.value().1);
         let sealed = sealed.ok_or_else(|| StorageError::tampered(format!("the row of {name} is missing")))?;
 
-        let value = key::open(&self.key, name, state.version, sealed).map_err(in_row(name))?;
+        let value = key::open(&self.key, name, state.version, sealed).map_err(row_error(name))?;
         Ok(Some(SecretValue::new(value)))
     }
 
@@ -264,7 +264,7 @@ impl SecretStore {
     }
 
     /// The highest change number of these names, including deletions.
-    pub(crate) fn version_among(&self, names: &[impl AsRef<str>]) -> u64 {
+    pub(crate) fn highest_version_of(&self, names: &[impl AsRef<str>]) -> u64 {
         let states = names.iter().filter_map(|name| self.rows.get(name.as_ref()));
         states.map(|state| state.version).max().unwrap_or(0)
     }

@@ -13,11 +13,11 @@ use redb::{
 };
 use tempfile::NamedTempFile;
 
-use super::{META, OUTBOX, RowSum, SecretStore, StorageError, UNREADABLE, VALUES, in_row, write_head};
+use super::{META, OUTBOX, RowSum, SecretStore, StorageError, UNREADABLE, VALUES, row_error, write_head};
 use crate::vault::key::{self, StoreKey};
 
 /// Copies a table unchanged, if it exists.
-fn copy<K: Key, V: Value>(
+fn copy_table<K: Key, V: Value>(
     from: &ReadTransaction,
     to: &WriteTransaction,
     table: TableDefinition<'_, K, V>,
@@ -55,14 +55,14 @@ impl SecretStore {
 
         // The format's version and the pending announcements aren't encrypted. The saved rows of a newer
         // release can't be decrypted here.
-        copy(&from, &to, META)?;
-        copy(&from, &to, OUTBOX)?;
-        copy(&from, &to, UNREADABLE)?;
+        copy_table(&from, &to, META)?;
+        copy_table(&from, &to, OUTBOX)?;
+        copy_table(&from, &to, UNREADABLE)?;
 
         // A deleted value keeps its row and its version, without content.
         for (name, state) in &self.rows {
             let sealed = self.get(name)?.map(|value| key::seal(&key, name, state.version, value.expose()));
-            let sealed = sealed.transpose().map_err(in_row(name))?;
+            let sealed = sealed.transpose().map_err(row_error(name))?;
             to.open_table(VALUES)?.insert(name.as_str(), (state.version, sealed.as_deref()))?;
         }
 

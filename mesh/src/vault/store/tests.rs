@@ -43,7 +43,7 @@ fn value(text: &str) -> SecretValue {
 
 fn text(store: &SecretStore, name: &str) -> Option<(String, u64)> {
     let held = store.get(name).unwrap()?;
-    Some((String::from_utf8(held.expose().to_vec()).unwrap(), store.version_among(&[name])))
+    Some((String::from_utf8(held.expose().to_vec()).unwrap(), store.highest_version_of(&[name])))
 }
 
 fn notice(subject: &str, payload: &str) -> Announcement {
@@ -77,7 +77,7 @@ fn versions_never_fall_also_over_a_deletion() {
     store.put("b", &value("2"), NOW, &[]).unwrap();
     assert!(store.delete("b", NOW, &[]).unwrap());
     assert!(!store.delete("b", NOW, &[]).unwrap());
-    assert_eq!((store.version_among(&["a", "b"]), store.version_among(&["c"])), (3, 0));
+    assert_eq!((store.highest_version_of(&["a", "b"]), store.highest_version_of(&["c"])), (3, 0));
     let mut store = {
         drop(store);
         place.open()

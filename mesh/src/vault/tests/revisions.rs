@@ -63,7 +63,7 @@ fn batches_and_staged_values_of_format_3_are_converted() {
     assert_eq!(site.get("web1", "own/forge/pw").unwrap().0, "staged");
     assert_eq!(site.get("web2", "own/forge/pw").unwrap().0, "old");
 
-    let record = site.vault().changes_of("forge").unwrap();
+    let record = site.vault().module_record("forge").unwrap();
     assert!(record.staged.values().map(|staged| staged.version).eq([alone, 7]));
     assert_eq!((record.active.before, &record.applied), (BatchId(5), &vec![BatchId(7), BatchId(5)]));
     assert_eq!(record.prepared[0].1[0].value, Some(secret("new")));

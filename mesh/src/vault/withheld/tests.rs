@@ -26,7 +26,7 @@ fn declare(
     history: ModuleHistory,
     ages: &BTreeMap<String, SecretAge>,
 ) -> ModuleChanges {
-    let withheld = misfits(&record, &history, ages);
+    let withheld = secrets_to_withhold(&record, &history, ages);
     record.next(ChangeEvent::Declared(history, withheld), NOW)
 }
 
