@@ -57,10 +57,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn delays_double_to_their_cap_with_a_fifth_of_jitter(earlier_failures in 0..200_u32) {
+        fn delays_double_to_their_cap_with_a_fifth_of_jitter(failed in 0..200_u32) {
             for (backoff, first, cap) in ALL {
-                let plain = Duration::from_millis(first.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(cap));
-                let delay = backoff.delay(earlier_failures);
+                let plain = Duration::from_millis(first.saturating_mul(2_u64.saturating_pow(failed)).min(cap));
+                let delay = backoff.delay(failed);
                 prop_assert!(delay >= plain.mul_f64(0.799) && delay <= plain.mul_f64(1.201), "{:?} {:?}", backoff, delay);
             }
         }
@@ -68,9 +68,6 @@ mod tests {
 
     #[test]
     fn a_refusal_is_retried_after_exactly_ten_minutes() {
-        assert_eq!(
-            [0, 9].map(|earlier_failures| RetryDelays::REFUSED.delay(earlier_failures)),
-            [Duration::from_mins(10); 2]
-        );
+        assert_eq!([0, 9].map(|failed| RetryDelays::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
     }
 }

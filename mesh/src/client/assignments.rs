@@ -28,7 +28,7 @@ use crate::broker::seen::SeenVersions;
 /// How often the seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows the assignments.  A machine that got its credentials from the command `join` has a `membership`. Its
+/// Follows the assignments. A machine that got its credentials from the command `join` has a `membership`. Its
 /// JWT may only read the machine's own assignments; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,

@@ -25,8 +25,8 @@ pub(super) struct PrivateText {
     pub is_of_same_module: bool,
 }
 
-/// The parts by which a text is recognized: every window of [`MIN_COMMON_BYTES`] bytes, and optionally its words and
-/// its runs of letters and digits, which also catch shorter secrets.
+/// The parts by which a text is recognized: every window of [`MIN_COMMON_BYTES`] bytes, and optionally its words
+/// and its runs of letters and digits, which also catch shorter secrets.
 fn search_tokens(text: &[u8], with_short_words: bool) -> impl Iterator<Item = &[u8]> {
     let short = if with_short_words { text } else { &[] };
     let words = short.split(|byte| byte.is_ascii_whitespace() || DELIMITERS.contains(byte));

@@ -228,8 +228,8 @@ pub(crate) fn merge_and_order_actions(pending: &[OnChange]) -> Vec<OnChange> {
     ordered
 }
 
-/// True if running `done` also completes `pending`. `merge_and_order_actions` merges all actions on a unit into one, so any
-/// restart, reload or stop of a unit stands for all its restarts and reloads.
+/// True if running `done` also completes `pending`. `merge_and_order_actions` merges all actions on a unit into
+/// one, so any restart, reload or stop of a unit stands for all its restarts and reloads.
 pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
     use OnChange::{Reload, Restart};
     match (done, pending) {
