@@ -17,18 +17,18 @@ use quartermaster_mesh_proto::{FieldError, esc, key};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
-use crate::broker::seen::{EntryError, Seen};
+use crate::broker::seen::{EntryError, SeenVersions};
 use crate::broker::{BrokerConnection, StreamEntry};
 
 /// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it
 /// has one change for this many known serial numbers.
 const SERIALS_PER_CHANGE: usize = 16;
 /// A batch ends early if no change arrives for this long.
-const FLOOD_PAUSE: Duration = Duration::from_millis(20);
+const BATCH_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The least time between two batches, for each known serial number. It limits the cost of changes that
 /// trickle in.
-const REST_PER_SERIAL: Duration = Duration::from_micros(10);
-const MAX_REST: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL_PER_SERIAL: Duration = Duration::from_micros(10);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,11 +92,10 @@ pub(crate) struct AssignmentWatcher {
     bucket: BucketWatcher,
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
-    seen: Seen,
+    seen_versions: SeenVersions,
     /// The events of the next batch.
     received: Vec<BucketEvent>,
-    /// That batch doesn't end before this.
-    rest_until: Instant,
+    earliest_batch_end: Instant,
     /// By module: the serial number of its last accepted entry, why it changed, and which files move. `None`
     /// if the assignments of all machines are watched.
     arrivals: Option<BTreeMap<String, Arrival>>,
@@ -105,14 +104,12 @@ pub(crate) struct AssignmentWatcher {
 impl AssignmentWatcher {
     /// Watches the assignments of a node, or of all nodes.
     ///
-    /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
-    /// them. `seen` is the state saved by earlier runs, which is used to detect replayed entries and restored
-    /// buckets.
+    /// If there are `pins`, entries must be signed with one of them.
     pub(crate) fn new(
         connection: BrokerConnection,
         node: Option<&str>,
         pins: Vec<PublicNkey>,
-        seen: Seen,
+        seen_versions: SeenVersions,
     ) -> Self {
         if pins.is_empty() {
             tracing::warn!(
@@ -123,12 +120,12 @@ impl AssignmentWatcher {
 
         let keys = node.map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)));
         Self {
-            bucket: BucketWatcher::new(connection.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
+            bucket: BucketWatcher::new(connection.clone(), key::ASSIGNMENTS, &keys, seen_versions.clone()),
             connection,
             pins,
-            seen,
+            seen_versions,
             received: Vec::new(),
-            rest_until: Instant::now(),
+            earliest_batch_end: Instant::now(),
             arrivals: node.is_some().then(BTreeMap::new),
         }
     }
@@ -139,13 +136,13 @@ impl AssignmentWatcher {
             self.received = self.bucket.next().await;
         }
 
-        while Instant::now() < self.rest_until
-            && let Ok(more) = timeout_at(self.rest_until, self.bucket.next()).await
+        while Instant::now() < self.earliest_batch_end
+            && let Ok(more) = timeout_at(self.earliest_batch_end, self.bucket.next()).await
         {
             self.received.extend(more);
         }
-        while self.received.len() < self.seen.serials() / SERIALS_PER_CHANGE
-            && let Ok(more) = timeout(FLOOD_PAUSE, self.bucket.next()).await
+        while self.received.len() < self.seen_versions.serial_count() / SERIALS_PER_CHANGE
+            && let Ok(more) = timeout(BATCH_IDLE_TIMEOUT, self.bucket.next()).await
         {
             self.received.extend(more);
         }
@@ -153,10 +150,11 @@ impl AssignmentWatcher {
         let events = std::mem::take(&mut self.received).into_iter();
         let changes = events.filter_map(|event| self.read(event)).collect();
         // Save before the changes take effect, so that no older assignment is accepted after a crash.
-        self.seen.save();
+        self.seen_versions.save();
 
-        let rest = REST_PER_SERIAL.saturating_mul(self.seen.serials().try_into().unwrap_or(u32::MAX));
-        self.rest_until = Instant::now() + rest.min(MAX_REST);
+        let interval = BATCH_INTERVAL_PER_SERIAL
+            .saturating_mul(self.seen_versions.serial_count().try_into().unwrap_or(u32::MAX));
+        self.earliest_batch_end = Instant::now() + interval.min(MAX_BATCH_INTERVAL);
         changes
     }
 
@@ -171,7 +169,6 @@ impl AssignmentWatcher {
         let mut arrival = Arrival { serial: serial.unwrap_or_default(), ..Arrival::default() };
         let Some(header) = entry.headers.get(transition::HEADER) else { return Ok(arrival) };
 
-        // `trusted` gives the configured pins, or their successors if the controller's key was replaced.
         if !self.pins.is_empty() {
             Transition::verify(
                 header.as_str(),
@@ -187,7 +184,7 @@ impl AssignmentWatcher {
     fn read(&mut self, event: BucketEvent) -> Option<Assigned> {
         let is_pinned = !self.pins.is_empty();
         match event {
-            // It would be refused for its missing signature, but there is no assignment to protect or to warn
+            // An unsigned removal is normally refused, but here there is no assignment to protect or to warn
             // about.
             BucketEvent::Put { key, entry: Ok(entry), .. }
                 if is_pinned && self.removes_nothing(&key, &entry) =>
@@ -220,8 +217,6 @@ impl AssignmentWatcher {
             }
             BucketEvent::Deleted(key) => Some(Assigned::Gone(key)),
             BucketEvent::Loaded => Some(Assigned::Loaded),
-            // The watcher holds back the removals of `keys` entries, because the broker may only have lost
-            // them.
             BucketEvent::Held { keys, wait, revision } => {
                 tracing::warn!(
                     keys,
@@ -233,14 +228,14 @@ impl AssignmentWatcher {
                 // With pins, the delayed removals will be ignored anyway, so callers needn't wait for them.
                 is_pinned.then_some(Assigned::Restored { revision })
             }
-            // `Outdated`: a restored bucket has an older entry than the last one seen, which stays valid.
+            // After `Outdated`, the last entry that was seen stays valid.
             BucketEvent::NoBucket | BucketEvent::Outdated(_) => None,
         }
     }
 
     /// True for an unsigned removal of an assignment that was never accepted here.
     fn removes_nothing(&self, key: &str, entry: &StreamEntry) -> bool {
-        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen.has_serial(key)
+        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen_versions.has_serial(key)
     }
 
     /// Parses and verifies an assignment, or its removal if the entry is empty.
@@ -258,7 +253,9 @@ impl AssignmentWatcher {
         // This check comes last, because it also records the serial number.
         if !self.pins.is_empty() {
             let trusted = self.connection.trusted(&self.pins);
-            self.seen.verify_entry(&trusted, key, entry).map_err(AssignmentRefusal::Entry)?;
+            self.seen_versions
+                .verify_and_record_entry(&trusted, key, entry)
+                .map_err(AssignmentRefusal::Entry)?;
         }
 
         if let Some(arrivals) = &mut self.arrivals

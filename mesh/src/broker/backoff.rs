@@ -23,7 +23,7 @@ impl RetryDelays {
         Self { first: Duration::from_mins(10), cap: Duration::from_mins(10), jitter: false };
     /// The archive is invalid or has the wrong digest.
     pub(crate) const WRONG_ARCHIVE: Self = Self::new(Duration::from_mins(1), Duration::from_mins(10));
-    /// The engine is unavailable or has another version of their list.
+    /// The engine is unavailable, or has another version of the module's plan.
     pub(crate) const ENGINE: Self = Self::new(Duration::from_millis(500), Duration::from_secs(10));
     /// How long a read through `serve` waits for its answer.
     pub(super) const RELAY: Self = Self::new(Duration::from_secs(1), Duration::from_secs(8));
@@ -34,9 +34,9 @@ impl RetryDelays {
         Self { first, cap, jitter: true }
     }
 
-    /// Returns the delay before the next attempt. `failed` counts earlier failures: 0 after the first one.
-    pub fn delay(&self, failed: u32) -> Duration {
-        let plain = Backoff { first: self.first, cap: self.cap }.delay(failed);
+    /// Returns the delay before the next attempt. `earlier_failures` is 0 after the first failure.
+    pub fn delay(&self, earlier_failures: u32) -> Duration {
+        let plain = Backoff { first: self.first, cap: self.cap }.delay(earlier_failures);
         if self.jitter { plain.mul_f64(rand::random_range(0.8..1.2)) } else { plain }
     }
 }

@@ -16,14 +16,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::entries::MARK;
-use super::seen::Seen;
+use super::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;
-/// How long removals are delayed if a bucket seems to be lost or restored from a backup.
-const HOLD: Duration = Duration::from_mins(10);
+const REMOVAL_DELAY: Duration = Duration::from_mins(10);
 
 /// A change in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,12 +62,17 @@ pub(crate) struct BucketWatcher {
 }
 
 impl BucketWatcher {
-    pub(crate) fn new(connection: BrokerConnection, bucket: &str, keys: &str, seen: Seen) -> Self {
+    pub(crate) fn new(
+        connection: BrokerConnection,
+        bucket: &str,
+        keys: &str,
+        seen_versions: SeenVersions,
+    ) -> Self {
         let (sender, received) = mpsc::channel(QUEUE);
         Self {
             stream: watch(connection, StreamFilter::bucket(bucket, keys), sender).boxed(),
             received,
-            entries: Entries::new(bucket.to_owned(), seen),
+            entries: Entries::new(bucket.to_owned(), seen_versions),
             began: Instant::now(),
         }
     }
@@ -78,7 +82,7 @@ impl BucketWatcher {
         loop {
             let release_at = self.entries.held_until();
             let mut changes = tokio::select! {
-                // It doesn't end as long as there is a receiver.
+                // The stream doesn't end as long as there is a receiver.
                 () = &mut self.stream => pending().await,
                 Some(event) = self.received.recv() => self.entries.handle(self.began.elapsed(), event),
                 () = sleep_until(self.began + release_at.unwrap_or_default()), if release_at.is_some() => {
@@ -105,7 +109,7 @@ struct Entries {
     /// Entries are signed, including deletions, so the receiver must verify each of them.
     is_signed: bool,
     /// The revisions and times that are remembered on disk, across restarts.
-    seen: Seen,
+    seen_versions: SeenVersions,
     known: BTreeMap<String, EntryFingerprint>,
     /// The highest revision seen, including earlier runs.
     highest: u64,
@@ -146,13 +150,13 @@ struct HeldRemovals {
 }
 
 impl Entries {
-    fn new(bucket: String, seen: Seen) -> Self {
+    fn new(bucket: String, seen_versions: SeenVersions) -> Self {
         Self {
             prefix: key::kv_subject(&bucket, ""),
             is_signed: matches!(bucket.as_str(), key::ASSIGNMENTS | key::REGISTRY),
-            highest: seen.highest(&bucket),
+            highest: seen_versions.highest_revision(&bucket),
             bucket,
-            seen,
+            seen_versions,
             known: BTreeMap::new(),
             snapshot: None,
             held: None,
@@ -192,7 +196,7 @@ impl Entries {
 
         // In a signed bucket, old entries and deletions are passed on: the receiver judges them by their
         // signatures.
-        let is_outdated = !is_misdirected && !self.is_signed && self.is_outdated(&key, &entry);
+        let is_outdated = !is_misdirected && !self.is_signed && self.detect_outdated_or_record(&key, &entry);
         let has_newer_format = format::of_entry(&entry.headers).is_some_and(|found| found > format::CURRENT);
         let is_deleted = entry.body.is_none() && !self.is_signed && !has_newer_format;
 
@@ -238,27 +242,28 @@ impl Entries {
         Some(BucketEvent::Put { key, revision, entry })
     }
 
-    fn is_outdated(&self, key: &str, entry: &StreamEntry) -> bool {
+    fn detect_outdated_or_record(&self, key: &str, entry: &StreamEntry) -> bool {
         // Revisions start again after a total loss, so a backup from before it can have higher ones, and only
         // the time shows its age. That test is limited to entries with the header `MARK`, which
         // `quartermaster-mesh serve` maintains: if a broker's clock was wrong, it writes them again.
         let may_be_from_backup = self.snapshot.is_some() && entry.headers.get(MARK).is_some();
-        if may_be_from_backup && self.seen.last_time(&self.bucket, key).is_some_and(|last| last > entry.time)
+        if may_be_from_backup
+            && self.seen_versions.last_time(&self.bucket, key).is_some_and(|last| last > entry.time)
         {
             return true;
         }
 
-        self.seen.is_outdated(&self.bucket, key, entry.revision, entry.time)
+        self.seen_versions.detect_outdated_or_record(&self.bucket, key, entry.revision, entry.time)
     }
 
     fn finish_snapshot(&mut self, now: Duration, snapshot: Snapshot, changes: &mut Vec<BucketEvent>) {
         let Snapshot { keys, highest, .. } = snapshot;
         let gone: BTreeSet<String> = self.known.keys().filter(|key| !keys.contains(*key)).cloned().collect();
 
-        let has_gone_back = highest < self.highest;
-        if has_gone_back {
+        let is_restored = highest < self.highest;
+        if is_restored {
             // Another snapshot doesn't extend a delay that has begun.
-            let until = self.held_until().unwrap_or(now + HOLD);
+            let until = self.held_until().unwrap_or(now + REMOVAL_DELAY);
             let wait = until.saturating_sub(now);
             changes.push(BucketEvent::Held { keys: gone.len(), wait, revision: highest });
             self.held = Some(HeldRemovals { until, keys: gone });
@@ -291,7 +296,7 @@ impl Entries {
     fn set_highest(&mut self, highest: u64) {
         if self.highest != highest {
             self.highest = highest;
-            self.seen.note_highest(&self.bucket, highest);
+            self.seen_versions.note_highest_revision(&self.bucket, highest);
         }
     }
 }
