@@ -28,7 +28,7 @@ impl Markers {
     }
 
     /// Whether the line is a marker of this or any other module.
-    fn is_any(&self, line: &str) -> bool {
+    fn is_any_marker(&self, line: &str) -> bool {
         self.prefixes.iter().any(|start| line.trim_ascii().starts_with(start.trim_ascii_start()))
     }
 
@@ -36,15 +36,17 @@ impl Markers {
     fn find(&self, target: &str) -> Result<Option<Range<usize>>, ManagedError> {
         let damaged = |detail, at: usize| ManagedError::Markers { detail, line: at + 1 };
         let all: Vec<&str> = target.split_inclusive('\n').collect();
-        let places = |marker: &str| -> Vec<usize> {
+        let line_indexes = |marker: &str| -> Vec<usize> {
             let found = all.iter().enumerate().filter(|(_, line)| line.trim_ascii() == marker.trim_ascii());
             found.map(|(at, _)| at).collect()
         };
 
-        match (places(&self.begin).as_slice(), places(&self.end).as_slice()) {
+        match (line_indexes(&self.begin).as_slice(), line_indexes(&self.end).as_slice()) {
             ([], []) => Ok(None),
             ([begin], [end]) if begin < end => {
-                if let Some(at) = all.iter().take(*end).skip(begin + 1).position(|line| self.is_any(line)) {
+                if let Some(at) =
+                    all.iter().take(*end).skip(begin + 1).position(|line| self.is_any_marker(line))
+                {
                     return Err(damaged("the block contains the marker of another module", begin + 1 + at));
                 }
                 let offset = |at| all.iter().take(at).map(|line| line.len()).sum();
@@ -60,7 +62,7 @@ impl Markers {
 }
 
 /// Number of bytes that must stay at the start of the file: a `#!` line, or an XML or PHP declaration.
-fn head(target: &str) -> usize {
+fn preamble_length(target: &str) -> usize {
     if target.starts_with("<?xml") {
         let declaration = target.find("?>").map_or(0, |at| at + 2);
         // An XML declaration may span several lines or be followed by content on the same line.
@@ -81,12 +83,12 @@ pub(super) fn merge(
 ) -> Result<String, ManagedError> {
     let markers = Markers::new(managed, module);
     let lines = fragment.unwrap_or_default().lines();
-    if let Some(at) = lines.clone().position(|line| markers.is_any(line)) {
+    if let Some(at) = lines.clone().position(|line| markers.is_any_marker(line)) {
         return Err(ManagedError::Markers { detail: "the new content contains a marker line", line: at + 1 });
     }
 
     // An existing block is replaced where it is. `place` only says where a new one goes.
-    let place = if managed.place == MarkerPlace::Start { head(target) } else { target.len() };
+    let place = if managed.place == MarkerPlace::Start { preamble_length(target) } else { target.len() };
     let range = markers.find(target)?.unwrap_or(place..place);
 
     let mut replacement = Vec::new();

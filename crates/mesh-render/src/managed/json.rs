@@ -5,10 +5,10 @@
 use quartermaster_kit::json::members;
 use serde_json::value::RawValue;
 
-use super::edit::{Edited, NodeInText, Syntax};
+use super::edit::{EditResult, NodeInText, Syntax};
 use super::node::{NodeBody, TextNode, TextReader};
 use super::text::{SpanEdit, Spans as _, reindent};
-use super::{ManagedError, MergeInput, OldText};
+use super::{ManagedError, MergeInput, OriginalText};
 
 pub(super) struct JsonSyntax;
 
@@ -17,27 +17,29 @@ fn offset_in(text: &str, raw: &RawValue) -> usize {
     raw.get().as_ptr().addr().saturating_sub(text.as_ptr().addr())
 }
 
-/// Builds the tree of a value, with the span of each part. `reader.count` limits its size and depth.
-fn node(reader: &mut TextReader<'_>, raw: &RawValue, depth: usize) -> Result<TextNode, ManagedError> {
+/// Builds the tree of a value, with the span of each part.
+fn read_node(reader: &mut TextReader<'_>, raw: &RawValue, depth: usize) -> Result<TextNode, ManagedError> {
     let json = raw.get();
     let start = offset_in(reader.text, raw);
-    reader.count(1, depth, start)?;
+    reader.count_against_limits(1, depth, start)?;
 
     let mut nodes = Vec::new();
     let body = if json.starts_with('{') {
-        for (key, value) in members(json).map_err(|_| reader.refuse(INVALID, start))? {
+        for (key, value) in members(json).map_err(|_| reader.error_at(INVALID, start))? {
             let at = offset_in(reader.text, key);
             let name: String = serde_json::from_str(key.get()).unwrap_or_else(|_| key.get().to_owned());
-            nodes.push(node(reader, value, depth + 1)?.named(&name, at..at + key.get().len()));
+            nodes.push(read_node(reader, value, depth + 1)?.named(&name, at..at + key.get().len()));
         }
         NodeBody::Map(nodes)
     } else if json.starts_with('[') {
-        for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| reader.refuse(INVALID, start))? {
-            nodes.push(node(reader, item, depth + 1)?);
+        for item in
+            serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| reader.error_at(INVALID, start))?
+        {
+            nodes.push(read_node(reader, item, depth + 1)?);
         }
         NodeBody::List(nodes)
     } else {
-        serde_json::from_str(json).map_or_else(|_| NodeBody::word(json), NodeBody::Text)
+        serde_json::from_str(json).map_or_else(|_| NodeBody::literal(json), NodeBody::Text)
     };
 
     Ok(TextNode::inline(start..start + json.len(), body))
@@ -78,7 +80,7 @@ impl<'a> JsonLayout<'a> {
 
         let inner = [indentation, self.step.unwrap_or_default()].concat();
         let members: Vec<String> =
-            new.node.members().iter().map(|node| self.member(new.at(node), &inner)).collect();
+            new.node.members().iter().map(|node| self.member(new.with_node(node), &inner)).collect();
         match self.step {
             Some(_) => format!("{{\n{inner}{}\n{indentation}}}", members.join(&format!(",\n{inner}"))),
             None => format!("{{{}}}", members.join(if self.colon.ends_with(' ') { ", " } else { "," })),
@@ -95,27 +97,27 @@ impl Syntax for JsonSyntax {
         "json"
     }
 
-    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+    fn read(&self, input: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
         // An empty file counts as null, which `replace` then fills. An empty template is an error.
-        if whose == MergeInput::Target && text.trim_ascii().is_empty() {
+        if input == MergeInput::Target && text.trim_ascii().is_empty() {
             return Ok(TextNode::inline(0..text.len(), NodeBody::null()));
         }
 
         let raw = serde_json::from_str(text).map_err(|error| ManagedError::Unreadable {
-            text: whose,
+            text: input,
             format: self.name(),
             detail: INVALID,
             line: error.line().max(1),
         })?;
-        node(&mut TextReader::new(whose, self.name(), text), raw, 0)
+        read_node(&mut TextReader::new(input, self.name(), text), raw, 0)
     }
 
-    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> EditResult {
         let last = map.node.members().last().map_or(0, |last| last.key.start);
         Ok(map.node.add_inline(map.text, &JsonLayout::of(map).member(new, map.text.indentation(last))))
     }
 
-    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OriginalText>) -> EditResult {
         let layout = JsonLayout::of(old);
         let is_empty_file = old.value().trim_ascii().is_empty();
         let value = if is_empty_file {
@@ -126,20 +128,20 @@ impl Syntax for JsonSyntax {
         Ok(vec![SpanEdit::replace(old.node.value.clone(), value)])
     }
 
-    fn save_original(&self, old: NodeInText<'_>) -> OldText {
-        // Other formats save several numbered pieces. JSON needs only one, and ignores its number.
+    fn save_original(&self, old: NodeInText<'_>) -> OriginalText {
+        // Other formats save several numbered texts. JSON needs only one, and ignores its number.
         vec![(0, old.value().to_owned())]
     }
 
-    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
+    fn restore_original(&self, claimed: NodeInText<'_>, old: &OriginalText) -> EditResult {
         // A blank old text means that the whole file was empty.
         let range = |text: &str| {
-            if text.trim_ascii().is_empty() { 0..ours.text.len() } else { ours.node.value.clone() }
+            if text.trim_ascii().is_empty() { 0..claimed.text.len() } else { claimed.node.value.clone() }
         };
-        Ok(old.iter().map(|(_, text)| SpanEdit::restore(range(text), text)).collect())
+        Ok(old.iter().map(|(_, text)| SpanEdit::replace_verbatim(range(text), text)).collect())
     }
 
-    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
-        ours.inline_parent().map(|parent| parent.remove_inline(ours.node)).into_iter().collect()
+    fn remove(&self, claimed: NodeInText<'_>) -> Vec<SpanEdit> {
+        claimed.inline_parent().map(|parent| parent.remove_inline(claimed.node)).into_iter().collect()
     }
 }

@@ -4,11 +4,11 @@
 //! The *target* is the file's present content, and the *fragment* is the rendered template that is merged into it.
 //!
 //! The functions are pure. The caller stores the engine's [`FileClaims`] and passes them to the next merge,
-//! so that keys that are no longer in the fragment are removed or given back. `edit` is the merge; each
-//! format has a module that reads and edits its syntax.
+//! so that keys that are no longer in the fragment are removed or restored. `edit` is the merge; each format
+//! has a module that reads and edits its syntax.
 //!
-//! The program's allocator wipes all memory that is freed, so the copies of a text that are made here need no
-//! care.
+//! The program's allocator wipes all memory that is freed, so the copies of a text that are made here need
+//! not be wiped explicitly.
 
 mod block;
 mod edit;
@@ -36,8 +36,9 @@ use crate::encoding::{Encoding, first_raw_byte};
 /// Paths of the engine's keys, including containers it created. Always empty for blocks.
 pub type Keys = BTreeSet<Vec<String>>;
 
-/// The text of a key in pieces, each with a number whose meaning depends on the format.
-type OldText = Vec<(usize, String)>;
+/// The text of a key before the engine changed it, in one or more parts. The number of each part is a gap in
+/// lines for INI, a column for YAML, and the kind of text for TOML.
+type OriginalText = Vec<(usize, String)>;
 
 /// What the engine has changed in a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,13 +50,13 @@ pub struct FileClaims {
     pub is_changed: bool,
 }
 
-/// What is needed to give a file back as it was. It may contain secrets.
+/// What is needed to restore the file's original content. It may contain secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Taken {
     /// The keys that were there before the engine set them.
     #[serde(with = "pairs")]
-    texts: BTreeMap<Vec<String>, OldText>,
+    texts: BTreeMap<Vec<String>, OriginalText>,
     /// The last line, if it had no ending.
     unended: Option<String>,
     /// The maps that were written as one value.
@@ -63,8 +64,8 @@ pub struct Taken {
     /// Hashes of the words that came into the file with a secret. They show whether somebody has copied the
     /// secret within the file, which must then stay private after the engine's part is removed.
     traces: BTreeSet<u64>,
-    /// The dialects that a file of plain `ini` may have. They are kept, because what has ruled out the others
-    /// may be in a key that a later merge removes.
+    /// The dialects that a file of plain `ini` may have. They are stored, because a later merge may remove
+    /// the key that ruled out the other dialects.
     dialects: Vec<Format>,
 }
 
@@ -78,7 +79,7 @@ impl fmt::Debug for Taken {
 mod pairs {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    type Texts = super::BTreeMap<Vec<String>, super::OldText>;
+    type Texts = super::BTreeMap<Vec<String>, super::OriginalText>;
 
     pub(super) fn serialize<S: Serializer>(texts: &Texts, out: S) -> Result<S::Ok, S::Error> {
         out.collect_seq(texts)
@@ -111,8 +112,7 @@ impl std::fmt::Debug for Merged {
 
 /// Merges `fragment` into `target`, or creates the file's content if `target` is `None`.
 ///
-/// `before` are the claims of the last merge. Keys that are no longer in the fragment are removed or get
-/// their old text.
+/// Previously claimed keys that are no longer in the fragment are removed, or get their original text back.
 ///
 /// # Errors
 /// [`ManagedError`] if either text is invalid, or the result would be. The file must not be written then.
@@ -121,20 +121,20 @@ pub fn merge(
     module: &str,
     target: Option<&[u8]>,
     fragment: &[u8],
-    before: &FileClaims,
+    previous_claims: &FileClaims,
 ) -> Result<Merged, ManagedError> {
     let fragment = fragment_text(managed.format, fragment)?;
     let (encoding, target) = Encoding::decode(target.unwrap_or_default());
-    let (text, mut ours) = merge_text(managed, module, &target, Some(&fragment), before)?;
+    let (text, mut claims) = merge_text(managed, module, &target, Some(&fragment), previous_claims)?;
 
     if !target.is_empty() && !target.ends_with('\n') && text != target {
         // Remember the last line, so that `withdraw` can remove the line ending that a merge adds. The line
         // may have the engine's value by now, so it is taken from the text without the engine's part.
-        let own = withdraw_text(managed, module, &target, before).unwrap_or_default();
-        ours.taken.unended = own.lines().next_back().map(str::to_owned);
+        let original = withdraw_text(managed, module, &target, previous_claims).unwrap_or_default();
+        claims.taken.unended = original.lines().next_back().map(str::to_owned);
     }
 
-    Ok(Merged { content: encoding.encode(&text), ours })
+    Ok(Merged { content: encoding.encode(&text), ours: claims })
 }
 
 /// Removes the engine's part from `target`, and restores what it replaced.
@@ -145,22 +145,22 @@ pub fn withdraw(
     managed: &Managed,
     module: &str,
     target: &[u8],
-    ours: &FileClaims,
+    claims: &FileClaims,
 ) -> Result<Vec<u8>, ManagedError> {
     let (encoding, target) = Encoding::decode(target);
-    Ok(encoding.encode(&withdraw_text(managed, module, &target, ours)?))
+    Ok(encoding.encode(&withdraw_text(managed, module, &target, claims)?))
 }
 
 fn withdraw_text(
     managed: &Managed,
     module: &str,
     target: &str,
-    ours: &FileClaims,
+    claims: &FileClaims,
 ) -> Result<String, ManagedError> {
-    let (mut text, _) = merge_text(managed, module, target, None, ours)?;
+    let (mut text, _) = merge_text(managed, module, target, None, claims)?;
 
     let had_no_ending =
-        ours.taken.unended.is_some() && text.lines().next_back() == ours.taken.unended.as_deref();
+        claims.taken.unended.is_some() && text.lines().next_back() == claims.taken.unended.as_deref();
     if had_no_ending {
         let last_line = text.line_start(text.len().saturating_sub(1));
         text.truncate(text.line_end(last_line));
@@ -173,7 +173,7 @@ fn fragment_text(format: Format, fragment: &[u8]) -> Result<String, ManagedError
     let needs_utf8 = matches!(format, Format::Json | Format::Toml | Format::Yaml);
     if needs_utf8 && let Some(at) = first_raw_byte(&text) {
         let reader = node::TextReader::new(MergeInput::Fragment, format.name(), &text);
-        return Err(reader.refuse("it is not UTF-8", at));
+        return Err(reader.error_at("it is not UTF-8", at));
     }
     Ok(text)
 }
@@ -185,23 +185,26 @@ fn merge_text(
     module: &str,
     target: &str,
     fragment: Option<&str>,
-    before: &FileClaims,
+    previous_claims: &FileClaims,
 ) -> Result<(String, FileClaims), ManagedError> {
     let keys = fragment.unwrap_or_default();
     match managed.format {
-        Format::Block => Ok((block::merge(managed, module, target, fragment)?, before.clone())),
-        Format::Json => edit::merge(&json::JsonSyntax, target, fragment.unwrap_or("{}"), before),
-        Format::Toml => edit::merge(&toml::TomlSyntax, target, keys, before),
+        Format::Block => Ok((block::merge(managed, module, target, fragment)?, previous_claims.clone())),
+        Format::Json => edit::merge(&json::JsonSyntax, target, fragment.unwrap_or("{}"), previous_claims),
+        Format::Toml => edit::merge(&toml::TomlSyntax, target, keys, previous_claims),
         Format::Yaml => {
-            let merge = |is_inline| {
-                let syntax =
-                    YamlSyntax { replaces: managed.replaces(), is_inline, is_exact: before.is_changed };
-                edit::merge(&syntax, target, keys, before)
+            let merge = |writes_inline| {
+                let syntax = YamlSyntax {
+                    replaces_top_level_keys: managed.replaces(),
+                    writes_inline,
+                    compares_spelling: previous_claims.is_changed,
+                };
+                edit::merge(&syntax, target, keys, previous_claims)
             };
             // Values that don't fit as the template writes them may still fit on one line.
             merge(false).or_else(|error| merge(true).map_err(|_| error))
         }
-        format => ini::merge(format, target, keys, before),
+        format => ini::merge(format, target, keys, previous_claims),
     }
 }
 
@@ -267,7 +270,7 @@ pub enum ManagedError {
     Unclear { line: usize },
     #[error(
         "INI dialects parse line {line} differently: set the format to one of {} instead of `ini`",
-        listed(dialects)
+        quoted_format_names(dialects)
     )]
     Dialects { line: usize, dialects: Vec<Format> },
     /// The marker lines of the block are missing, duplicated or in the wrong order.
@@ -288,7 +291,7 @@ pub enum ManagedError {
     },
 }
 
-fn listed(formats: &[Format]) -> String {
+fn quoted_format_names(formats: &[Format]) -> String {
     formats.iter().map(|format| format!("`{}`", format.name())).collect::<Vec<_>>().join(", ")
 }
 

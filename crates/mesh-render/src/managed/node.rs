@@ -28,8 +28,9 @@ pub(super) struct TextNode {
     pub value: Range<usize>,
     pub form: NodeForm,
     pub body: NodeBody,
-    /// All parts of a value that is spread over the file. In INI files also the comment after a value.
-    pub pieces: Vec<Range<usize>>,
+    /// The parts of an INI section or a TOML array of tables, which may be spread over the file. For an
+    /// occurrence of an INI key, the text after the value, such as a comment.
+    pub source_ranges: Vec<Range<usize>>,
 }
 
 #[derive(Debug, Clone)]
@@ -38,7 +39,7 @@ pub(super) enum NodeBody {
     List(Vec<TextNode>),
     Text(String),
     /// A number, boolean, date or null, in its usual spelling.
-    Word(String),
+    Literal(String),
 }
 
 impl Default for NodeBody {
@@ -49,16 +50,16 @@ impl Default for NodeBody {
 
 impl NodeBody {
     pub(super) fn null() -> Self {
-        Self::Word("null".to_owned())
+        Self::Literal("null".to_owned())
     }
 
     /// A decimal number in its shortest spelling, or another word as it is.
-    pub(super) fn word(text: &str) -> Self {
+    pub(super) fn literal(text: &str) -> Self {
         let number = text
             .parse::<Number>()
             .ok()
             .filter(|number| number.as_str().len() < text.len() + MAX_NUMBER_GROWTH);
-        Self::Word(number.map_or_else(|| text.to_owned(), |number| number.normal().to_owned()))
+        Self::Literal(number.map_or_else(|| text.to_owned(), |number| number.normal().to_owned()))
     }
 }
 
@@ -96,11 +97,10 @@ impl TextNode {
         matches!(self.body, NodeBody::Map(_))
     }
 
-    /// An empty map, or null.
-    pub(crate) fn is_vacant(&self) -> bool {
+    pub(crate) fn is_empty_map_or_null(&self) -> bool {
         match &self.body {
             NodeBody::Map(members) => members.is_empty(),
-            NodeBody::Word(word) => word == "null",
+            NodeBody::Literal(word) => word == "null",
             _ => false,
         }
     }
@@ -114,12 +114,12 @@ impl TextNode {
     }
 
     /// From its key to the end of its value.
-    pub(super) const fn entry(&self) -> Range<usize> {
+    pub(super) const fn entry_range(&self) -> Range<usize> {
         self.key.start..self.value.end
     }
 
-    /// Compares the meaning. The order of a map's members has none.
-    pub(super) fn means(&self, other: &Self) -> bool {
+    /// Ignores the order of a map's members.
+    pub(super) fn has_same_meaning(&self, other: &Self) -> bool {
         fn sorted(members: &[TextNode]) -> Vec<&TextNode> {
             let mut members: Vec<&TextNode> = members.iter().collect();
             members.sort_by_key(|member| &member.id);
@@ -127,12 +127,13 @@ impl TextNode {
         }
 
         match (&self.body, &other.body) {
-            (NodeBody::Text(a), NodeBody::Text(b)) | (NodeBody::Word(a), NodeBody::Word(b)) => a == b,
+            (NodeBody::Text(a), NodeBody::Text(b)) | (NodeBody::Literal(a), NodeBody::Literal(b)) => a == b,
             (NodeBody::List(a), NodeBody::List(b)) => {
-                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.means(b))
+                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.has_same_meaning(b))
             }
             (NodeBody::Map(a), NodeBody::Map(b)) => {
-                a.len() == b.len() && sorted(a).iter().zip(sorted(b)).all(|(a, b)| a.id == b.id && a.means(b))
+                a.len() == b.len()
+                    && sorted(a).iter().zip(sorted(b)).all(|(a, b)| a.id == b.id && a.has_same_meaning(b))
             }
             _ => false,
         }
@@ -156,7 +157,8 @@ impl TextNode {
         })
     }
 
-    /// Adds a member to this map in brackets, which has one already: on its own line if the last one has.
+    /// Adds a member to this map in brackets, which must not be empty. The member gets its own line if the
+    /// last one has its own.
     pub(crate) fn add_inline(&self, text: &str, member: &str) -> Vec<SpanEdit> {
         let Some(last) = self.children().last() else { return Vec::new() };
         let indentation = text.indentation(last.key.start);
@@ -175,32 +177,35 @@ impl TextNode {
 /// A text while it is read, with the number of its values so far.
 pub(super) struct TextReader<'a> {
     pub text: &'a str,
-    /// Which input of the merge this is, for errors.
-    whose: MergeInput,
+    input: MergeInput,
     format: &'static str,
     count: usize,
 }
 
 impl<'a> TextReader<'a> {
-    pub(super) const fn new(whose: MergeInput, format: &'static str, text: &'a str) -> Self {
-        Self { text, whose, format, count: 0 }
+    pub(super) const fn new(input: MergeInput, format: &'static str, text: &'a str) -> Self {
+        Self { text, input, format, count: 0 }
     }
 
-    pub(super) fn refuse(&self, detail: &'static str, at: usize) -> ManagedError {
+    pub(super) fn error_at(&self, detail: &'static str, at: usize) -> ManagedError {
         ManagedError::Unreadable {
-            text: self.whose,
+            text: self.input,
             format: self.format,
             detail,
             line: self.text.line_number(at),
         }
     }
 
-    /// Counts values at this depth and offset.
-    pub(super) fn count(&mut self, values: usize, depth: usize, at: usize) -> Result<(), ManagedError> {
+    pub(super) fn count_against_limits(
+        &mut self,
+        values: usize,
+        depth: usize,
+        at: usize,
+    ) -> Result<(), ManagedError> {
         self.count += values;
         if depth > MAX_DEPTH {
-            return Err(self.refuse("it is nested too deeply", at));
+            return Err(self.error_at("it is nested too deeply", at));
         }
-        if self.count > MAX_VALUES { Err(self.refuse("it has too many keys", at)) } else { Ok(()) }
+        if self.count > MAX_VALUES { Err(self.error_at("it has too many keys", at)) } else { Ok(()) }
     }
 }

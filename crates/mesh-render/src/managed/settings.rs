@@ -9,7 +9,7 @@ use super::edit::Syntax as _;
 use super::ini::{DIALECTS, EXPANSION, IniSyntax, may_be_header};
 use super::json::JsonSyntax;
 use super::node::{NodeBody, TextNode};
-use super::toml::{TomlSyntax, has_new_escapes};
+use super::toml::{TomlSyntax, has_toml_1_1_escapes};
 use super::{ManagedError, MergeInput, fragment_text, yaml};
 
 /// Pseudo-key for effects of a line beyond its own setting.
@@ -39,7 +39,7 @@ pub(super) fn flatten(root: &TextNode) -> Vec<Setting> {
         }
 
         let value = match &node.body {
-            NodeBody::Text(text) | NodeBody::Word(text) => text,
+            NodeBody::Text(text) | NodeBody::Literal(text) => text,
             NodeBody::Map(members) if members.is_empty() => "{}",
             NodeBody::List(items) if items.is_empty() => "[]",
             _ => return,
@@ -62,7 +62,7 @@ pub(super) fn flatten(root: &TextNode) -> Vec<Setting> {
 /// [`ManagedError`] if the text is invalid in this format.
 pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedError> {
     let text = &fragment_text(format, text)?;
-    let whose = MergeInput::Fragment;
+    let input = MergeInput::Fragment;
     let effect = |value: String| Setting { path: vec![SIDE_EFFECTS.to_owned()], value, is_text: false };
     let mut effects = Vec::new();
 
@@ -74,17 +74,17 @@ pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedErro
                 text.split(LINE_ENDS).map(|line| TextNode::inline(0..0, NodeBody::Text(line.to_owned())));
             TextNode { body: NodeBody::List(lines.collect()), ..TextNode::default() }
         }
-        Format::Json => JsonSyntax.read(whose, text)?,
+        Format::Json => JsonSyntax.read(input, text)?,
         Format::Toml => {
-            let root = TomlSyntax.read(whose, text)?;
+            let root = TomlSyntax.read(input, text)?;
             // Many programs reject a whole file for the escapes `\e` and `\x` of TOML 1.1.
-            effects.push(has_new_escapes(text, &root).to_string());
+            effects.push(has_toml_1_1_escapes(text, &root).to_string());
             root
         }
         Format::Yaml => {
-            TextNode { body: NodeBody::List(yaml::documents(whose, text)?), ..TextNode::default() }
+            TextNode { body: NodeBody::List(yaml::documents(input, text)?), ..TextNode::default() }
         }
-        _ => IniSyntax::of(format).read(whose, text)?,
+        _ => IniSyntax::for_format(format).read(input, text)?,
     };
 
     let mut found = flatten(&root);
@@ -94,7 +94,7 @@ pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedErro
         for line in text.split(LINE_ENDS) {
             has_section |=
                 may_be_header(line.trim()) || line.starts_with('[') && line.trim_end().ends_with(']');
-            effects.push(side_effects(line, !has_section) + &further_brackets(line));
+            effects.push(side_effects(line, !has_section) + &extra_closing_brackets(line));
         }
     } else if format == Format::Env {
         // A value must not add something that the shell would expand, such as `$HOME`.
@@ -110,14 +110,14 @@ pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedErro
 pub(crate) fn guessed_settings(text: &[u8]) -> Vec<(Format, Vec<Setting>)> {
     let text = fragment_text(Format::Ini, text).unwrap_or_default();
     let read = |format| {
-        let root = IniSyntax::guess(format).read(MergeInput::Fragment, &text).ok()?;
+        let root = IniSyntax::for_guessed_dialect(format).read(MergeInput::Fragment, &text).ok()?;
         Some((format, flatten(&root)))
     };
     DIALECTS.iter().filter_map(|dialect| read(dialect.format)).collect()
 }
 
 /// The closing brackets of a header after its first one. Some programs read `[a][b]` as two headers.
-fn further_brackets(line: &str) -> String {
+fn extra_closing_brackets(line: &str) -> String {
     if !may_be_header(line.trim()) {
         return String::new();
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Access by offsets. One that is out of range gives an empty text.
+/// Access to a text by byte offsets. An offset that is out of range gives an empty text.
 pub(super) trait Spans {
     fn span(&self, range: Range<usize>) -> &str;
     fn after(&self, at: usize) -> &str;
@@ -20,7 +20,7 @@ pub(super) trait Spans {
     /// The blanks at the start of the line.
     fn indentation(&self, at: usize) -> &str;
     /// The line ending of the first line; LF if it has none.
-    fn ending(&self) -> &'static str;
+    fn line_ending(&self) -> &'static str;
 
     fn column(&self, at: usize) -> usize {
         at - self.line_start(at)
@@ -32,7 +32,7 @@ pub(super) trait Spans {
     }
 
     /// Like `lines_of`, with an empty line before them.
-    fn paragraph_of(&self, range: Range<usize>) -> Range<usize> {
+    fn lines_with_empty_line_before(&self, range: Range<usize>) -> Range<usize> {
         let lines = self.lines_of(range);
         let before = self.line_start(lines.start.saturating_sub(1));
         let follows_empty_line = self.line_end(before) == before;
@@ -71,7 +71,7 @@ impl Spans for str {
         line.span(0..line.len() - line.trim_start_matches(BLANKS).len())
     }
 
-    fn ending(&self) -> &'static str {
+    fn line_ending(&self) -> &'static str {
         if self.span(0..self.next_line(0)).trim_end_matches('\n').ends_with('\r') { "\r\n" } else { "\n" }
     }
 }
@@ -117,7 +117,7 @@ impl SpanEdit {
         Self { range, text: text.into(), kind: EditKind::Span }
     }
 
-    pub(super) fn restore(range: Range<usize>, text: impl Into<String>) -> Self {
+    pub(super) fn replace_verbatim(range: Range<usize>, text: impl Into<String>) -> Self {
         Self { range, text: text.into(), kind: EditKind::Original }
     }
 
@@ -178,7 +178,7 @@ impl SpanEdits {
     }
 
     pub(super) fn apply(self, old: &str) -> String {
-        let ending = old.ending();
+        let ending = old.line_ending();
         let mut out = String::with_capacity(old.len());
         let mut at = 0;
 

@@ -1,7 +1,7 @@
 //! Reads and edits TOML, as the [`Syntax`] with which `edit` merges keys into a file.
 //!
 //! `toml_edit` only parses; the edits are made on spans of the text. A *block* is a header with the lines of
-//! its values. An array of tables counts as one value, and its blocks are the `pieces` of its node. An
+//! its values. An array of tables counts as one value, and its blocks are the source ranges of its node. An
 //! *implicit* table has no header, and exists only through those below it.
 //!
 //! A node's *form* is `Inline` for a value after `=`, `Lines` for a table with a header and for the root, and
@@ -11,14 +11,14 @@ use std::ops::Range;
 
 use toml_edit::{Document, Item, Key, Table, TableLike, Value};
 
-use super::edit::{Edited, NodeInText, Syntax};
+use super::edit::{EditResult, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{SpanEdit, Spans as _};
-use super::{ManagedError, MergeInput, OldText};
+use super::{ManagedError, MergeInput, OriginalText};
 
 pub(super) struct TomlSyntax;
 
-/// The two kinds of [`OldText`]: the text after `=`, or whole blocks.
+/// The two kinds of [`OriginalText`]: the text after `=`, or whole blocks.
 const VALUE: usize = 0;
 const TABLES: usize = 1;
 
@@ -40,7 +40,7 @@ fn members(
                     body: NodeBody::List(tables.collect::<Result<_, _>>()?),
                     ..TextNode::default()
                 };
-                list.pieces = blocks(reader.text, &list);
+                list.source_ranges = blocks(reader.text, &list);
                 list
             }
         };
@@ -52,7 +52,7 @@ fn members(
 /// A table with a header has the span from there to its last value.
 fn table_node(reader: &mut TextReader<'_>, table: &Table, depth: usize) -> Result<TextNode, ManagedError> {
     let start = table.span().unwrap_or_default().start;
-    reader.count(1, depth, start)?;
+    reader.count_against_limits(1, depth, start)?;
 
     let form = match table {
         _ if depth == 0 => NodeForm::Lines,
@@ -62,12 +62,12 @@ fn table_node(reader: &mut TextReader<'_>, table: &Table, depth: usize) -> Resul
     };
 
     let mut node = TextNode { form, body: members(reader, table, depth)?, ..TextNode::default() };
-    node.value = start..own_values(&node).map(|value| value.value.end).max().unwrap_or(start);
+    node.value = start..direct_values(&node).map(|value| value.value.end).max().unwrap_or(start);
     Ok(node)
 }
 
 /// The members that are in the lines of this table.
-fn own_values(table: &TextNode) -> impl Iterator<Item = &TextNode> {
+fn direct_values(table: &TextNode) -> impl Iterator<Item = &TextNode> {
     table.members().iter().filter(|member| matches!(member.form, NodeForm::Inline | NodeForm::Dotted))
 }
 
@@ -103,7 +103,7 @@ fn blocks(text: &str, node: &TextNode) -> Vec<Range<usize>> {
 
 fn value_node(reader: &mut TextReader<'_>, value: &Value, depth: usize) -> Result<TextNode, ManagedError> {
     let span = value.span().unwrap_or_default();
-    reader.count(1, depth, span.start)?;
+    reader.count_against_limits(1, depth, span.start)?;
 
     let body = match value {
         Value::InlineTable(table) => members(reader, table, depth)?,
@@ -116,10 +116,10 @@ fn value_node(reader: &mut TextReader<'_>, value: &Value, depth: usize) -> Resul
             NodeBody::Text(text.value().replace("\r\n", "\n"))
         }
         Value::String(text) => NodeBody::Text(text.value().clone()),
-        Value::Integer(number) => NodeBody::Word(number.value().to_string()),
-        Value::Float(number) => NodeBody::Word(format!("{:?}", number.value())),
-        Value::Boolean(flag) => NodeBody::Word(flag.value().to_string()),
-        Value::Datetime(time) => NodeBody::Word(time.value().to_string()),
+        Value::Integer(number) => NodeBody::Literal(number.value().to_string()),
+        Value::Float(number) => NodeBody::Literal(format!("{:?}", number.value())),
+        Value::Boolean(flag) => NodeBody::Literal(flag.value().to_string()),
+        Value::Datetime(time) => NodeBody::Literal(time.value().to_string()),
     };
 
     let mut node = TextNode::inline(span, body);
@@ -131,7 +131,7 @@ fn value_node(reader: &mut TextReader<'_>, value: &Value, depth: usize) -> Resul
 }
 
 /// True if a string has the escape `\e` or `\x` of TOML 1.1, for which many programs reject the whole file.
-pub(super) fn has_new_escapes(text: &str, root: &TextNode) -> bool {
+pub(super) fn has_toml_1_1_escapes(text: &str, root: &TextNode) -> bool {
     root.any(&|node| {
         let written = text.span(node.value.clone());
         matches!(node.body, NodeBody::Text(_))
@@ -140,34 +140,37 @@ pub(super) fn has_new_escapes(text: &str, root: &TextNode) -> bool {
     })
 }
 
-/// The names of these nodes as one dotted key, with quotes where they are needed.
-fn dotted<'n>(nodes: impl IntoIterator<Item = &'n TextNode>) -> String {
+/// Adds quotes where they are needed.
+fn dotted_key<'n>(nodes: impl IntoIterator<Item = &'n TextNode>) -> String {
     let keys: Vec<String> = nodes.into_iter().map(|node| Key::new(&node.name).to_string()).collect();
     keys.join(".")
 }
 
 /// Any value, written as it may stand after `=`.
 fn inline(new: NodeInText<'_>) -> String {
-    let item = |node: &TextNode| inline(new.at(node));
+    let item = |node: &TextNode| inline(new.with_node(node));
     let nodes = new.node.children().iter();
     match new.node.body {
         _ if new.node.form == NodeForm::Inline => new.value().to_owned(),
         NodeBody::List(_) => format!("[{}]", nodes.map(item).collect::<Vec<_>>().join(", ")),
         _ => format!(
             "{{ {} }}",
-            nodes.map(|node| format!("{} = {}", dotted([node]), item(node))).collect::<Vec<_>>().join(", ")
+            nodes
+                .map(|node| format!("{} = {}", dotted_key([node]), item(node)))
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
     }
 }
 
-fn joined_pieces(new: NodeInText<'_>) -> String {
-    new.node.pieces.iter().map(|piece| new.text.span(piece.clone())).collect::<Vec<_>>().join("\n")
+fn joined_blocks(new: NodeInText<'_>) -> String {
+    new.node.source_ranges.iter().map(|block| new.text.span(block.clone())).collect::<Vec<_>>().join("\n")
 }
 
 /// Appends a table, or an array of them, with all below it.
 fn append(end: usize, new: NodeInText<'_>, path: &str, edits: &mut Vec<SpanEdit>) {
     if !new.node.is_map() {
-        edits.push(SpanEdit::paragraph(end, joined_pieces(new)));
+        edits.push(SpanEdit::paragraph(end, joined_blocks(new)));
         return;
     }
 
@@ -175,12 +178,13 @@ fn append(end: usize, new: NodeInText<'_>, path: &str, edits: &mut Vec<SpanEdit>
         new.node.members().iter().partition(|node| node.form == NodeForm::Inline);
     // A table that only contains other tables needs no header.
     if !values.is_empty() || tables.is_empty() {
-        let lines = values.iter().map(|node| format!("\n{} = {}", dotted([*node]), new.at(node).value()));
+        let lines =
+            values.iter().map(|node| format!("\n{} = {}", dotted_key([*node]), new.with_node(node).value()));
         edits.push(SpanEdit::paragraph(end, format!("[{path}]{}", lines.collect::<Vec<_>>().concat())));
     }
 
     for table in tables {
-        append(end, new.at(table), &format!("{path}.{}", dotted([table])), edits);
+        append(end, new.with_node(table), &format!("{path}.{}", dotted_key([table])), edits);
     }
 }
 
@@ -202,9 +206,9 @@ fn before_first_header(text: &str, tables: &[&TextNode]) -> usize {
 /// precede all headers. Dotted tables have none either, so their names become part of the key.
 fn add_line(text: &str, tables: &[&TextNode], name: &TextNode, value: &str) -> SpanEdit {
     let header = tables.iter().rposition(|table| table.form != NodeForm::Dotted).unwrap_or_default();
-    let key = dotted(tables.iter().skip(header + 1).copied().chain([name]));
+    let key = dotted_key(tables.iter().skip(header + 1).copied().chain([name]));
 
-    let last = tables.last().and_then(|table| own_values(table).max_by_key(|value| value.value.end));
+    let last = tables.last().and_then(|table| direct_values(table).max_by_key(|value| value.value.end));
     let at = match (last, tables) {
         (Some(last), _) => text.next_line(last.value.end),
         (None, [_, .., table]) => text.next_line(table.value.start),
@@ -220,31 +224,32 @@ impl Syntax for TomlSyntax {
         "toml"
     }
 
-    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
-        let mut reader = TextReader::new(whose, self.name(), text);
-        let document = Document::parse(text)
-            .map_err(|error| reader.refuse("it is not valid TOML", error.span().unwrap_or_default().start))?;
+    fn read(&self, input: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let mut reader = TextReader::new(input, self.name(), text);
+        let document = Document::parse(text).map_err(|error| {
+            reader.error_at("it is not valid TOML", error.span().unwrap_or_default().start)
+        })?;
         table_node(&mut reader, document.as_table(), 0)
     }
 
-    /// A table in braces counts as one value, and isn't merged key by key.
-    fn is_whole(&self, map: NodeInText<'_>) -> bool {
+    /// A table in braces isn't merged key by key.
+    fn counts_as_one_value(&self, map: NodeInText<'_>) -> bool {
         map.node.form == NodeForm::Inline
     }
 
-    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> EditResult {
         let tables = [map.parents, &[map.node]].concat();
-        let path = dotted(tables.iter().skip(1).copied());
+        let path = dotted_key(tables.iter().skip(1).copied());
         // TOML doesn't allow a table in braces to be extended from outside, so the key goes into the braces.
         if let Some(at) = tables.iter().rposition(|table| table.form == NodeForm::Inline) {
-            let key = dotted(tables.iter().skip(at + 1).copied().chain([new.node]));
+            let key = dotted_key(tables.iter().skip(at + 1).copied().chain([new.node]));
             let member = format!("{key} = {}", inline(new));
             return Ok(tables.get(at).map_or_default(|table| table.add_inline(map.text, &member)));
         }
 
         let mut edits = Vec::new();
         if new.node.form != NodeForm::Inline {
-            let new_path = dotted(tables.iter().skip(1).copied().chain([new.node]));
+            let new_path = dotted_key(tables.iter().skip(1).copied().chain([new.node]));
             append(map.text.len(), new, &new_path, &mut edits);
         } else if map.node.form == NodeForm::Implicit {
             // The table needs a header first. The next round adds the value.
@@ -255,27 +260,27 @@ impl Syntax for TomlSyntax {
         Ok(edits)
     }
 
-    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OriginalText>) -> EditResult {
         if old.node.form == NodeForm::Inline {
             return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
         }
-        if !old.node.pieces.is_empty() && !matches!(new.node.body, NodeBody::List(_)) {
+        if !old.node.source_ranges.is_empty() && !matches!(new.node.body, NodeBody::List(_)) {
             return Err(ManagedError::OtherKind { line: old.line() });
         }
 
-        // A new array of tables takes the place of the old one's first piece. In all other cases, the new
+        // A new array of tables takes the place of the old one's first block. In all other cases, the new
         // text can't stand where the old one did.
-        let mut pieces = old.node.pieces.iter().cloned();
-        let first = match pieces.next() {
-            Some(first) if !new.node.pieces.is_empty() => first,
+        let mut source_ranges = old.node.source_ranges.iter().cloned();
+        let first = match source_ranges.next() {
+            Some(first) if !new.node.source_ranges.is_empty() => first,
             // The next round adds the value.
             _ => return Ok(self.remove(old)),
         };
-        let others = pieces.map(|piece| SpanEdit::remove(old.text.lines_of(piece)));
-        Ok(others.chain([SpanEdit::replace(first, joined_pieces(new))]).collect())
+        let removals = source_ranges.map(|block| SpanEdit::remove(old.text.lines_of(block)));
+        Ok(removals.chain([SpanEdit::replace(first, joined_blocks(new))]).collect())
     }
 
-    fn save_original(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OriginalText {
         if old.node.form == NodeForm::Inline {
             return vec![(VALUE, old.value().to_owned())];
         }
@@ -285,41 +290,45 @@ impl Syntax for TomlSyntax {
             .collect()
     }
 
-    /// Puts the saved text where ours is, if ours is of the same kind: a value, or an array of tables.
-    /// Otherwise ours is removed, and a value returns to its table, while blocks go to the end of the file.
-    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
-        let mut pieces = ours.node.pieces.iter().cloned();
-        let texts = || old.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(ours.text.ending());
+    /// Restores the text in place if the claimed node is of the same kind: a value, or an array of tables.
+    /// Otherwise the node is removed, and a value returns to its table, while blocks go to the end of the
+    /// file.
+    fn restore_original(&self, claimed: NodeInText<'_>, old: &OriginalText) -> EditResult {
+        let mut source_ranges = claimed.node.source_ranges.iter().cloned();
+        let texts =
+            || old.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(claimed.text.line_ending());
 
-        let new = match (old.first(), pieces.next()) {
-            (Some((VALUE, text)), _) if ours.node.form == NodeForm::Inline => {
-                return Ok(vec![SpanEdit::restore(ours.node.value.clone(), text)]);
+        let new = match (old.first(), source_ranges.next()) {
+            (Some((VALUE, text)), _) if claimed.node.form == NodeForm::Inline => {
+                return Ok(vec![SpanEdit::replace_verbatim(claimed.node.value.clone(), text)]);
             }
-            (Some((VALUE, text)), _) => add_line(ours.text, ours.parents, ours.node, text),
+            (Some((VALUE, text)), _) => add_line(claimed.text, claimed.parents, claimed.node, text),
             (_, Some(first)) => {
-                let others = pieces.map(|piece| SpanEdit::remove(ours.text.lines_of(piece)));
-                return Ok(others.chain([SpanEdit::restore(first, texts())]).collect());
+                let removals = source_ranges.map(|block| SpanEdit::remove(claimed.text.lines_of(block)));
+                return Ok(removals.chain([SpanEdit::replace_verbatim(first, texts())]).collect());
             }
-            (_, None) => SpanEdit::paragraph(ours.text.len(), texts()),
+            (_, None) => SpanEdit::paragraph(claimed.text.len(), texts()),
         };
-        Ok(self.remove(ours).into_iter().chain([new]).collect())
+        Ok(self.remove(claimed).into_iter().chain([new]).collect())
     }
 
-    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
-        let NodeInText { text, node, .. } = ours;
-        match (ours.inline_parent(), node.form) {
+    fn remove(&self, claimed: NodeInText<'_>) -> Vec<SpanEdit> {
+        let NodeInText { text, node, .. } = claimed;
+        match (claimed.inline_parent(), node.form) {
             (Some(parent), _) => vec![parent.remove_inline(node)],
-            (None, NodeForm::Inline) => vec![SpanEdit::remove(text.lines_of(node.entry()))],
+            (None, NodeForm::Inline) => vec![SpanEdit::remove(text.lines_of(node.entry_range()))],
             (None, NodeForm::Lines) if node.is_map() => {
-                vec![SpanEdit::remove(text.paragraph_of(node.value.clone()))]
+                vec![SpanEdit::remove(text.lines_with_empty_line_before(node.value.clone()))]
             }
-            (None, _) => {
-                node.pieces.iter().map(|piece| SpanEdit::remove(text.paragraph_of(piece.clone()))).collect()
-            }
+            (None, _) => node
+                .source_ranges
+                .iter()
+                .map(|block| SpanEdit::remove(text.lines_with_empty_line_before(block.clone())))
+                .collect(),
         }
     }
 
-    fn is_unused(&self, map: NodeInText<'_>) -> bool {
-        map.node.is_map() && own_values(map.node).next().is_none()
+    fn has_no_foreign_content(&self, map: NodeInText<'_>) -> bool {
+        map.node.is_map() && direct_values(map.node).next().is_none()
     }
 }

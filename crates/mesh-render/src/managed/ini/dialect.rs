@@ -1,4 +1,4 @@
-//! The dialects of INI, each as a row of rules.
+//! The table of INI dialects and their syntax rules.
 //!
 //! Programs disagree on comments, separators, quotes and repeated keys. One reader and one editor serve them
 //! all, and look these differences up in a [`Dialect`].
@@ -33,7 +33,7 @@ pub(super) enum Separators {
     /// `=` without blanks.
     Shell,
     EqualsOrColon,
-    /// The same, if a blank follows the colon.
+    /// `=`, or `:` followed by a blank.
     EqualsOrSpacedColon,
     /// `=`, `:` or blanks, unless they are escaped.
     Any,
@@ -42,36 +42,33 @@ pub(super) enum Separators {
 #[derive(Clone, Copy)]
 pub(in crate::managed) struct Dialect {
     pub format: Format,
-    /// What a line of comment begins with.
-    pub(super) comments: &'static [char],
+    pub(super) comment_prefixes: &'static [char],
     pub(super) sections: Sections,
-    /// A comment may follow a section's header.
-    pub(super) header_comments: bool,
+    pub(super) allows_header_comments: bool,
     pub(super) separators: Separators,
-    /// The punctuation that a key may have; `None` for any text.
-    pub(super) key_marks: Option<&'static str>,
-    /// A key may stand without a value.
-    pub(super) flags: bool,
+    /// `None` allows any text as a key.
+    pub(super) key_punctuation: Option<&'static str>,
+    pub(super) allows_keys_without_value: bool,
     /// Only for [`COMMON`]: a key that is indented below another may be a part of its value, so neither is
     /// replaced.
     pub(super) doubts_indented_keys: bool,
     pub(super) repeats: Repeats,
-    /// What is left of a name without the differences that don't count, such as case.
+    /// Normalizes a name by removing the differences that the program ignores, such as case.
     pub(super) section_id: fn(&str) -> String,
     pub(super) key_id: fn(&str) -> String,
     /// Quotes, escapes, continuation lines and comments after a value.
     pub(super) value: ValueReader,
 }
 
-/// For files that no dialect can read: what they have in common.
+/// The rules that all dialects share, for files that none of them can read.
 pub(in crate::managed) const COMMON: Dialect = Dialect {
     format: Format::Ini,
-    comments: &['#', ';'],
+    comment_prefixes: &['#', ';'],
     sections: Sections::Optional,
-    header_comments: true,
+    allows_header_comments: true,
     separators: Separators::EqualsOrSpacedColon,
-    key_marks: None,
-    flags: true,
+    key_punctuation: None,
+    allows_keys_without_value: true,
     doubts_indented_keys: true,
     repeats: Repeats::Refused,
     section_id: |name| name.trim().to_owned(),
@@ -82,7 +79,7 @@ pub(in crate::managed) const COMMON: Dialect = Dialect {
 const WITH_SECTIONS: Dialect = Dialect {
     sections: Sections::Required,
     separators: Separators::Equals,
-    flags: false,
+    allows_keys_without_value: false,
     repeats: Repeats::List,
     ..COMMON
 };
@@ -90,15 +87,15 @@ const WITH_SECTIONS: Dialect = Dialect {
 pub(in crate::managed) const DIALECTS: [Dialect; 7] = [
     Dialect {
         format: Format::Systemd,
-        header_comments: false,
-        key_marks: Some("-_.[]@"),
+        allows_header_comments: false,
+        key_punctuation: Some("-_.[]@"),
         value: values::systemd,
         ..WITH_SECTIONS
     },
     Dialect {
         format: Format::Mysql,
-        key_marks: Some("-_."),
-        flags: true,
+        key_punctuation: Some("-_."),
+        allows_keys_without_value: true,
         section_id: |name| name.trim().to_lowercase(),
         key_id: |name| name.replace('_', "-"),
         value: values::mysql,
@@ -107,14 +104,14 @@ pub(in crate::managed) const DIALECTS: [Dialect; 7] = [
     Dialect {
         format: Format::Php,
         sections: Sections::Optional,
-        key_marks: Some("-_.[]/* "),
+        key_punctuation: Some("-_.[]/* "),
         value: values::php,
         ..WITH_SECTIONS
     },
     Dialect {
         format: Format::Git,
-        key_marks: Some("-"),
-        flags: true,
+        key_punctuation: Some("-"),
+        allows_keys_without_value: true,
         // In `[remote "Origin"]`, Git ignores the case of the section, but not that of the subsection.
         section_id: |name| match name.split_once([' ', '\t']) {
             Some((section, below)) => {
@@ -129,7 +126,7 @@ pub(in crate::managed) const DIALECTS: [Dialect; 7] = [
     Dialect {
         format: Format::Python,
         separators: Separators::EqualsOrColon,
-        flags: true,
+        allows_keys_without_value: true,
         repeats: Repeats::Refused,
         section_id: str::to_owned,
         key_id: str::to_lowercase,
@@ -138,11 +135,11 @@ pub(in crate::managed) const DIALECTS: [Dialect; 7] = [
     },
     Dialect {
         format: Format::Env,
-        comments: &['#'],
+        comment_prefixes: &['#'],
         sections: Sections::Never,
         separators: Separators::Shell,
-        key_marks: Some("_"),
-        flags: false,
+        key_punctuation: Some("_"),
+        allows_keys_without_value: false,
         repeats: Repeats::LastWins,
         key_id: |name| name.strip_prefix("export ").unwrap_or(name).trim_start().to_owned(),
         value: values::shell,
@@ -150,7 +147,7 @@ pub(in crate::managed) const DIALECTS: [Dialect; 7] = [
     },
     Dialect {
         format: Format::Properties,
-        comments: &['#', '!'],
+        comment_prefixes: &['#', '!'],
         sections: Sections::Never,
         separators: Separators::Any,
         repeats: Repeats::LastWins,

@@ -23,7 +23,7 @@ fn assignments(text: &str) -> impl Iterator<Item = (&str, &str)> {
     statements(text).filter_map(|line| line.split_once('=')).map(|(key, value)| (key.trim(), value.trim()))
 }
 
-/// The dialect of the only program that has such sections or keys.
+/// Recognizes a dialect by sections or keys that only its program has.
 pub(super) fn dialect_of_names(text: &str) -> Option<Format> {
     let has_export = assignments(text).any(|(key, _)| key.starts_with("export "));
     // In a shell, `[ … ]` and `[[ … ]]` are tests, which only look like sections.
@@ -40,7 +40,7 @@ pub(super) fn dialect_of_names(text: &str) -> Option<Format> {
     })
 }
 
-/// The lines with `=` that are indented more deeply than a key above, each after the line of that key.
+/// Returns pairs of a key's line and a more deeply indented line with `=` below it.
 fn indented_assignments(text: &str) -> Vec<(&str, &str)> {
     let mut found = Vec::new();
     let mut key: Option<&str> = None;
@@ -69,7 +69,7 @@ pub(super) fn is_samba_with_indented_key(text: &str) -> bool {
 /// Whether indentation is only layout here, and doesn't continue the value above as in Python's dialect. That
 /// is assumed if the fragment sets a key that is indented below another, and no such line looks like a
 /// continuation.
-pub(super) fn indents_keys(target: &str, fragment: &str) -> bool {
+pub(super) fn is_indentation_only_layout(target: &str, fragment: &str) -> bool {
     let in_target = indented_assignments(target);
     let in_fragment = indented_assignments(fragment);
 
@@ -81,11 +81,12 @@ pub(super) fn indents_keys(target: &str, fragment: &str) -> bool {
         // Arguments that continue a value have no blanks around `=`.
         in_fragment.iter().all(|(_, line)| line.contains(" = "))
     };
-    has_managed_key && in_target.iter().chain(&in_fragment).all(|(above, line)| is_next_key(above, line))
+    has_managed_key
+        && in_target.iter().chain(&in_fragment).all(|(above, line)| looks_like_sibling_key(above, line))
 }
 
 /// Whether a line is written like the key above it, whose value is complete.
-fn is_next_key(above: &str, line: &str) -> bool {
+fn looks_like_sibling_key(above: &str, line: &str) -> bool {
     let is_complete = |value: &str| {
         !value.is_empty() && !value.ends_with([',', '\\']) && !value.contains(['=', '[', '(', '{'])
     };
@@ -135,9 +136,10 @@ pub(super) fn has_semicolon_comments(text: &str) -> bool {
     !has_open_quote && found.peek().is_some() && found.all(is_comment)
 }
 
-/// Whether a repeated header continues one section. If each header began another thing, keys would repeat.
-pub(super) fn is_split(section: &TextNode) -> bool {
-    // In the files of networkd and WireGuard, these are several things even with different keys.
+/// Whether a repeated header continues one section. If each header began a separate object, keys would
+/// repeat.
+pub(super) fn is_one_continued_section(section: &TextNode) -> bool {
+    // In the files of networkd and WireGuard, these are separate objects even with different keys.
     const REPEATED: [&str; 6] = ["Route", "Address", "Peer", "Rule", "NextHop", "VLAN"];
 
     !REPEATED.iter().any(|end| section.id.ends_with(end))
@@ -145,12 +147,12 @@ pub(super) fn is_split(section: &TextNode) -> bool {
 }
 
 /// Whether the keys that the fragment has in this section are all in the same one of its parts, and in no
-/// other. A section has one part, in `pieces`, for each occurrence of its header. If so, it is clear which
-/// part to edit although the header is repeated.
+/// other. If so, it is clear which part to edit although the header is repeated. A section has one part for
+/// each occurrence of its header.
 pub(super) fn has_keys_in_one_part(section: &TextNode, fragment: &TextNode) -> bool {
     let part_of = |key: &TextNode| {
         let [only] = section.member(&key.id)?.children() else { return None };
-        section.pieces.iter().rposition(|part| part.start <= only.key.start)
+        section.source_ranges.iter().rposition(|part| part.start <= only.key.start)
     };
 
     let wanted = fragment.member(&section.id).into_iter().flat_map(TextNode::members);

@@ -5,7 +5,7 @@
 //! An *implicit* occurrence is an assignment that a shell may or may not execute, which is never edited in
 //! place. An *unclear* one has a value whose end isn't certain.
 //!
-//! A section has one of its `pieces` for each time that its header appears, and the keys before the first header
+//! A section has one source range for each occurrence of its header, and the keys before the first header
 //! form a section with an empty `id`.
 
 mod dialect;
@@ -20,45 +20,43 @@ use quartermaster_mesh_proto::plan::Format;
 
 pub(super) use self::dialect::DIALECTS;
 use self::dialect::{COMMON, Dialect, Repeats};
-use self::read::{NO_KEY, OTHER, counted};
+use self::read::{NOT_A_KEY, UNPARSED_LINES, effective_occurrences};
 use self::values::UNIT_SECTIONS;
 pub(super) use self::values::{EXPANSION, may_be_header};
-use super::edit::{self, Edited, NodeInText, Syntax};
+use super::edit::{self, EditResult, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
-use super::{FileClaims, ManagedError, MergeInput, OldText};
+use super::{FileClaims, ManagedError, MergeInput, OriginalText};
 
 #[derive(Clone, Copy)]
 pub(super) struct IniSyntax {
     dialect: Dialect,
-    /// The plan says only `ini`. Values are then compared and copied as they are written, with their
-    /// comments.
-    is_plain: bool,
+    /// Without a named dialect, values are compared and copied as they are written, with their comments.
+    is_dialect_unnamed: bool,
     /// The fragment is new, or differs from that of the last merge.
-    is_changed: bool,
+    is_fragment_changed: bool,
     /// A comment after a value is replaced with it, which is right whether the program knows comments or not.
     drops_comments: bool,
 }
 
 impl IniSyntax {
-    /// For plain `ini`, what the dialects have in common.
-    pub(super) fn of(format: Format) -> Self {
+    /// For plain `ini`, uses the rules that the dialects have in common.
+    pub(super) fn for_format(format: Format) -> Self {
         let dialect = DIALECTS.into_iter().find(|dialect| dialect.format == format);
         Self {
             dialect: dialect.unwrap_or(COMMON),
-            is_plain: dialect.is_none(),
-            is_changed: false,
+            is_dialect_unnamed: dialect.is_none(),
+            is_fragment_changed: false,
             drops_comments: false,
         }
     }
 
-    /// A dialect that a file of plain `ini` may have.
-    pub(super) fn guess(format: Format) -> Self {
-        Self { is_plain: true, ..Self::of(format) }
+    pub(super) fn for_guessed_dialect(format: Format) -> Self {
+        Self { is_dialect_unnamed: true, ..Self::for_format(format) }
     }
 
     /// Checks that a fragment has only keys, and each as often as the dialect allows.
-    fn check(&self, fragment: &str) -> Result<(), ManagedError> {
+    fn check_fragment(&self, fragment: &str) -> Result<(), ManagedError> {
         let root = self.read(MergeInput::Fragment, fragment)?;
         let line = |node: &TextNode| fragment.line_number(node.key.start);
 
@@ -66,10 +64,9 @@ impl IniSyntax {
             // Without a dialect, a line of several words would pass for a flag.
             let is_sentence =
                 self.dialect.format == Format::Ini && key.name.contains(BLANKS) && key.any(&is_flag);
-            // `OTHER` collects the lines that are neither a header nor a key.
-            if key.id == OTHER || is_sentence {
+            if key.id == UNPARSED_LINES || is_sentence {
                 return Err(TextReader::new(MergeInput::Fragment, self.name(), fragment)
-                    .refuse(NO_KEY, key.key.start));
+                    .error_at(NOT_A_KEY, key.key.start));
             }
 
             if let Some(unclear) = key.children().iter().find(|node| node.form == NodeForm::Unclear) {
@@ -84,14 +81,13 @@ impl IniSyntax {
         Ok(())
     }
 
-    /// The value of an occurrence as it is copied.
-    fn copied<'t>(&self, text: &'t str, node: &TextNode) -> &'t str {
-        let end = if self.is_plain { full_end(node) } else { node.value.end };
+    fn value_text_to_copy<'t>(&self, text: &'t str, node: &TextNode) -> &'t str {
+        let end = if self.is_dialect_unnamed { end_with_comment(node) } else { node.value.end };
         text.span(node.value.start..end)
     }
 
     /// Only Python's continuation lines depend on the indentation of their key.
-    fn moved(&self, new: NodeInText<'_>, text: &str, indentation: &str) -> String {
+    fn reindented(&self, new: NodeInText<'_>, text: &str, indentation: &str) -> String {
         match self.dialect.format {
             Format::Python | Format::Ini => reindent(text, new.text.column(new.node.key.start), indentation),
             _ => text.to_owned(),
@@ -99,48 +95,61 @@ impl IniSyntax {
     }
 
     /// The lines for these occurrences of the fragment, with this indentation.
-    fn lines(&self, new: NodeInText<'_>, occurrences: &[TextNode], indentation: &str) -> String {
+    fn occurrence_lines(&self, new: NodeInText<'_>, occurrences: &[TextNode], indentation: &str) -> String {
         let line = |node: &TextNode| {
-            let written = new.text.span(node.key.start..full_end(node));
-            [indentation, &self.moved(new.at(node), written, indentation)].concat()
+            let written = new.text.span(node.key.start..end_with_comment(node));
+            [indentation, &self.reindented(new.with_node(node), written, indentation)].concat()
         };
         occurrences.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    fn is_same_value(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
-        if old.node.form == NodeForm::Implicit || lacks_export(old, new) || !old.node.means(new.node) {
+    fn is_same_occurrence(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
+        if old.node.form == NodeForm::Implicit
+            || lacks_export(old, new)
+            || !old.node.has_same_meaning(new.node)
+        {
             return false;
         }
-        if !self.is_plain {
+        if !self.is_dialect_unnamed {
             return true;
         }
 
         // Without a known dialect, the spelling must be the same too.
         let trimmed = |text: &str| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>();
-        let wanted = trimmed(self.copied(new.text, new.node));
+        let wanted = trimmed(self.value_text_to_copy(new.text, new.node));
         let is_same_without_comment = !self.drops_comments && wanted == trimmed(old.value());
-        is_same_without_comment || wanted == trimmed(self.copied(old.text, old.node))
+        is_same_without_comment || wanted == trimmed(self.value_text_to_copy(old.text, old.node))
     }
 
     /// Whether the old value is followed by a comment that the file had before the engine took the key, and
     /// that can stay after the new value.
-    fn keeps_comment(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> bool {
+    fn keeps_comment(
+        &self,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
+        original: Option<&OriginalText>,
+    ) -> bool {
         let comment = comment_of(old);
 
         // In plain `ini`, only a mark after a blank and outside of quotes counts as a comment.
         let is_separate =
             comment.starts_with(BLANKS) || (comment.starts_with(';') && self.dialect.format == Format::Env);
         let is_outside_quotes = old.value().matches('\'').count().is_multiple_of(2);
-        let has_new_comment = full_end(new.node) != new.node.value.end;
-        let is_original = taken.is_some_and(|old| old.iter().any(|(_, text)| text.contains(comment)));
+        let has_new_comment = end_with_comment(new.node) != new.node.value.end;
+        let is_original = original.is_some_and(|old| old.iter().any(|(_, text)| text.contains(comment)));
 
         !self.drops_comments && is_separate && is_outside_quotes && !has_new_comment && is_original
     }
 
     /// The end of the text that a new value replaces: that of the old value, of its comment or of its line.
-    fn replaced_end(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> usize {
-        if self.is_plain && !self.keeps_comment(old, new, taken) {
-            let end = full_end(old.node);
+    fn replaced_end(
+        &self,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
+        original: Option<&OriginalText>,
+    ) -> usize {
+        if self.is_dialect_unnamed && !self.keeps_comment(old, new, original) {
+            let end = end_with_comment(old.node);
             // In a file of properties, blanks after the value would become a part of it.
             let may_be_property = old.parents.last().is_some_and(|section| section.id.is_empty());
             return if may_be_property { old.text.line_end(end) } else { end };
@@ -148,21 +157,29 @@ impl IniSyntax {
 
         // Git allows no comment after a key without a value.
         if self.dialect.format == Format::Git && is_flag(new.node) {
-            full_end(old.node)
+            end_with_comment(old.node)
         } else {
             old.node.value.end
         }
     }
 
     /// Replaces the value of one occurrence, and keeps as much of its line as possible.
-    fn replace_value(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> SpanEdit {
-        let end = self.replaced_end(old, new, taken);
+    fn replace_value(
+        &self,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
+        original: Option<&OriginalText>,
+    ) -> SpanEdit {
+        let end = self.replaced_end(old, new, original);
         let separator = old.text.span(old.node.key.end..old.node.value.start);
-        let mut value =
-            self.moved(new, self.copied(new.text, new.node), old.text.indentation(old.node.key.start));
+        let mut value = self.reindented(
+            new,
+            self.value_text_to_copy(new.text, new.node),
+            old.text.indentation(old.node.key.start),
+        );
 
         // The new value must not run into the comment that followed an empty one.
-        let touches_comment = end < full_end(old.node) && !comment_of(old).starts_with(BLANKS);
+        let touches_comment = end < end_with_comment(old.node) && !comment_of(old).starts_with(BLANKS);
         if old.node.value.is_empty() && touches_comment && !separator.is_empty() {
             value.push(' ');
         }
@@ -192,17 +209,15 @@ impl IniSyntax {
 }
 
 const fn is_flag(node: &TextNode) -> bool {
-    matches!(node.body, NodeBody::Word(_))
+    matches!(node.body, NodeBody::Literal(_))
 }
 
-/// What follows the value of an occurrence on its line.
 fn comment_of(occurrence: NodeInText<'_>) -> &str {
-    occurrence.text.span(occurrence.node.value.end..full_end(occurrence.node))
+    occurrence.text.span(occurrence.node.value.end..end_with_comment(occurrence.node))
 }
 
-/// The end of an occurrence, with its comment.
-fn full_end(node: &TextNode) -> usize {
-    node.pieces.first().map_or(node.value.end, |rest| rest.end)
+fn end_with_comment(node: &TextNode) -> usize {
+    node.source_ranges.first().map_or(node.value.end, |rest| rest.end)
 }
 
 fn whole_lines(text: &str, node: &TextNode) -> Range<usize> {
@@ -215,10 +230,10 @@ fn lacks_export(old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
 }
 
 /// Where a new key of a section goes, and its indentation. Both are the same in every dialect.
-fn end_of(section: NodeInText<'_>) -> (usize, &str) {
+fn insertion_point(section: NodeInText<'_>) -> (usize, &str) {
     let text = section.text;
-    let piece = section.node.pieces.last().cloned().unwrap_or_default();
-    let lines = text.span(piece.clone()).split_inclusive('\n');
+    let part = section.node.source_ranges.last().cloned().unwrap_or_default();
+    let lines = text.span(part.clone()).split_inclusive('\n');
     let is_comment = |line: &&str| line.trim_start().starts_with(['#', ';']);
 
     let mut body = lines.clone();
@@ -230,16 +245,17 @@ fn end_of(section: NodeInText<'_>) -> (usize, &str) {
     let indentation =
         keys.map(|line| line.indentation(0)).min_by_key(|blanks| blanks.len()).unwrap_or_default();
 
-    // Comments directly above the next header belong to that.
+    // Comments directly above the next header belong to the next section.
     let kept = lines
         .rev()
-        .skip_while(|line| piece.end < text.len() && is_comment(line))
+        .skip_while(|line| part.end < text.len() && is_comment(line))
         .skip_while(|line| line.trim().is_empty());
-    (piece.start + kept.map(str::len).sum::<usize>(), indentation)
+    (part.start + kept.map(str::len).sum::<usize>(), indentation)
 }
 
-/// The first line of a shell's file that sets a key which, in the fragment, follows `new` and expands it.
-fn first_use(section: NodeInText<'_>, new: NodeInText<'_>) -> Option<usize> {
+/// Finds the variables that the fragment sets after `new` and whose values expand it. Returns the start of
+/// the first line that sets one of them in the target.
+fn first_dependent_line(section: NodeInText<'_>, new: NodeInText<'_>) -> Option<usize> {
     let expands_new = |node: &TextNode| match &node.body {
         NodeBody::Text(text) => text.contains(EXPANSION) && text.contains(&new.node.id),
         _ => false,
@@ -258,7 +274,7 @@ fn first_use(section: NodeInText<'_>, new: NodeInText<'_>) -> Option<usize> {
 /// Whether a line can be inserted at this offset: inside of the section, but not inside of one of its values.
 fn can_insert_at(section: &TextNode, at: usize) -> bool {
     let mut occurrences = section.members().iter().flat_map(TextNode::children);
-    section.pieces.iter().any(|piece| piece.start < at && at <= piece.end)
+    section.source_ranges.iter().any(|part| part.start < at && at <= part.end)
         && !occurrences.any(|node| node.key.start < at && at <= node.value.end)
 }
 
@@ -279,40 +295,46 @@ fn check_php_sections(map: NodeInText<'_>, new: NodeInText<'_>) -> Result<(), Ma
         return Ok(());
     }
 
-    let others = root.members().iter().filter(is_global);
-    let found = others.flat_map(TextNode::members).find(|other| keys.iter().any(|key| key.id == other.id));
-    found.map_or(Ok(()), |other| Err(ManagedError::OtherSection { line: map.at(other).line() }))
+    let global_sections = root.members().iter().filter(is_global);
+    let found =
+        global_sections.flat_map(TextNode::members).find(|other| keys.iter().any(|key| key.id == other.id));
+    found.map_or(Ok(()), |other| Err(ManagedError::OtherSection { line: map.with_node(other).line() }))
 }
 
-/// In the files of networkd and `WireGuard`, each `[Route]` or `[Peer]` is another one. A merge by name
-/// couldn't tell which is meant, so it is refused. The sections of units only continue when they repeat.
+/// In the files of networkd and `WireGuard`, each `[Route]` or `[Peer]` section describes a separate object.
+/// A merge by name couldn't tell which is meant, so it is refused. In a systemd unit, a repeated header just
+/// continues its section.
 fn check_repeated_sections(format: Format, target: &str, fragment: &str) -> Result<(), ManagedError> {
-    let read = |whose, text| IniSyntax::of(format).read(whose, text).unwrap_or_default();
+    let read = |input, text| IniSyntax::for_format(format).read(input, text).unwrap_or_default();
     let wanted = read(MergeInput::Fragment, fragment);
     // Such sections have names in CamelCase.
-    let is_checked = |name: &str| {
+    let may_be_repeatable = |name: &str| {
         name.starts_with(char::is_uppercase)
             && name.contains(char::is_lowercase)
             && !UNIT_SECTIONS.contains(&name)
     };
-    let names: Vec<&str> =
-        wanted.members().iter().map(|section| section.id.as_str()).filter(|name| is_checked(name)).collect();
+    let names: Vec<&str> = wanted
+        .members()
+        .iter()
+        .map(|section| section.id.as_str())
+        .filter(|name| may_be_repeatable(name))
+        .collect();
     if names.is_empty() {
         return Ok(());
     }
 
-    for (whose, text) in [(MergeInput::Fragment, fragment), (MergeInput::Target, target)] {
-        let root = read(whose, text);
+    for (input, text) in [(MergeInput::Fragment, fragment), (MergeInput::Target, target)] {
+        let root = read(input, text);
         // In plain `ini`, a repeated header is harmless if the wanted keys single out one of its parts, or if
         // the parts share no key and so seem to be one section.
         let is_clear = |section: &TextNode| {
-            let has_keys = whose == MergeInput::Target && hints::has_keys_in_one_part(section, &wanted);
-            format == Format::Ini && (has_keys || hints::is_split(section))
+            let has_keys = input == MergeInput::Target && hints::has_keys_in_one_part(section, &wanted);
+            format == Format::Ini && (has_keys || hints::is_one_continued_section(section))
         };
         let mut unclear =
             names.iter().filter_map(|name| root.member(name)).filter(|section| !is_clear(section));
-        if let Some(second) = unclear.find_map(|section| section.pieces.get(1)) {
-            return Err(ManagedError::DoubledSection { text: whose, line: text.line_number(second.start) });
+        if let Some(second) = unclear.find_map(|section| section.source_ranges.get(1)) {
+            return Err(ManagedError::DoubledSection { text: input, line: text.line_number(second.start) });
         }
     }
     Ok(())
@@ -320,12 +342,12 @@ fn check_repeated_sections(format: Format, target: &str, fragment: &str) -> Resu
 
 impl Syntax for IniSyntax {
     fn name(&self) -> &'static str {
-        if self.is_plain { Format::Ini.name() } else { self.dialect.format.name() }
+        if self.is_dialect_unnamed { Format::Ini.name() } else { self.dialect.format.name() }
     }
 
-    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
-        let is_guess = self.is_plain && self.dialect.format != Format::Ini;
-        read::read(TextReader::new(whose, self.name(), text), &self.dialect, is_guess)
+    fn read(&self, input: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let is_guess = self.is_dialect_unnamed && self.dialect.format != Format::Ini;
+        read::read(TextReader::new(input, self.name(), text), &self.dialect, is_guess)
     }
 
     fn id(&self, depth: usize, name: &str) -> String {
@@ -333,108 +355,127 @@ impl Syntax for IniSyntax {
         normalize(name)
     }
 
-    fn is_same(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
+    fn has_same_value(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
         // Where the last occurrence wins, only that one counts.
-        let olds = counted(&self.dialect, old.node);
-        let news = new.node.children();
-        olds.len() == news.len()
-            && olds.iter().zip(news).all(|(a, b)| self.is_same_value(old.at(a), new.at(b)))
+        let old_occurrences = effective_occurrences(&self.dialect, old.node);
+        let new_occurrences = new.node.children();
+        old_occurrences.len() == new_occurrences.len()
+            && old_occurrences
+                .iter()
+                .zip(new_occurrences)
+                .all(|(a, b)| self.is_same_occurrence(old.with_node(a), new.with_node(b)))
     }
 
-    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> EditResult {
         if self.dialect.format == Format::Php {
             check_php_sections(map, new)?;
         }
 
         // A member of the root is a whole section.
         if map.parents.is_empty() {
-            let keys = new
-                .node
-                .members()
-                .iter()
-                .map(|key| self.lines(new, key.children(), new.text.indentation(key.key.start)));
+            let keys =
+                new.node.members().iter().map(|key| {
+                    self.occurrence_lines(new, key.children(), new.text.indentation(key.key.start))
+                });
             let keys: Vec<String> = keys.collect();
             let section =
                 SpanEdit::paragraph(map.text.len(), format!("[{}]\n{}", new.node.name, keys.join("\n")));
             return Ok(if keys.is_empty() { Vec::new() } else { vec![section] });
         }
 
-        let (mut at, indentation) = end_of(map);
+        let (mut at, indentation) = insertion_point(map);
         // A shell must set a name before the lines that use it.
         if self.dialect.format == Format::Env
-            && let Some(line_start) = first_use(map, new)
+            && let Some(line_start) = first_dependent_line(map, new)
         {
             at = at.min(line_start);
         }
-        Ok(vec![SpanEdit::lines(at, 0, self.lines(new, new.node.children(), indentation))])
+        Ok(vec![SpanEdit::lines(at, 0, self.occurrence_lines(new, new.node.children(), indentation))])
     }
 
-    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, taken: Option<&OldText>) -> Edited {
-        let olds = counted(&self.dialect, old.node);
-        let news = new.node.children();
+    fn replace(
+        &self,
+        old: NodeInText<'_>,
+        new: NodeInText<'_>,
+        original: Option<&OriginalText>,
+    ) -> EditResult {
+        let old_occurrences = effective_occurrences(&self.dialect, old.node);
+        let new_occurrences = new.node.children();
         if self.dialect.repeats == Repeats::Refused
-            && let Some(second) = olds.get(1)
+            && let Some(second) = old_occurrences.get(1)
         {
-            return Err(ManagedError::Doubled { text: MergeInput::Target, line: old.at(second).line() });
+            return Err(ManagedError::Doubled {
+                text: MergeInput::Target,
+                line: old.with_node(second).line(),
+            });
         }
-        if let Some(unclear) = olds.iter().find(|node| node.form == NodeForm::Unclear) {
-            return Err(ManagedError::Unclear { line: old.at(unclear).line() });
+        if let Some(unclear) = old_occurrences.iter().find(|node| node.form == NodeForm::Unclear) {
+            return Err(ManagedError::Unclear { line: old.with_node(unclear).line() });
         }
 
         // After an assignment that a shell may skip, only a line at the end sets the value for certain.
-        let Some(last) = olds.last().filter(|last| last.form != NodeForm::Implicit) else {
-            return Ok(vec![SpanEdit::lines(old.text.len(), 0, self.lines(new, news, ""))]);
+        let Some(last) = old_occurrences.last().filter(|last| last.form != NodeForm::Implicit) else {
+            return Ok(vec![SpanEdit::lines(
+                old.text.len(),
+                0,
+                self.occurrence_lines(new, new_occurrences, ""),
+            )]);
         };
 
-        let pairs = olds.iter().zip(news).map(|(a, b)| (old.at(a), new.at(b)));
-        let changed = pairs.filter(|(old, new)| !self.is_same_value(*old, *new));
+        let pairs =
+            old_occurrences.iter().zip(new_occurrences).map(|(a, b)| (old.with_node(a), new.with_node(b)));
+        let changed = pairs.filter(|(old, new)| !self.is_same_occurrence(*old, *new));
         let mut edits: Vec<SpanEdit> =
-            changed.map(|(old, new)| self.replace_value(old, new, taken)).collect();
+            changed.map(|(old, new)| self.replace_value(old, new, original)).collect();
 
         // If the fragment is unchanged and the last line is not the file's original one, somebody has added
         // it below the engine's. That line now gets the value. The engine's earlier line is removed, because
-        // `restore` only handles the last one, and would leave it behind.
-        let is_added = !self.is_changed
-            && taken.is_none_or(|taken| {
-                taken.iter().all(|(_, text)| text != old.text.span(whole_lines(old.text, last)))
+        // `restore_original` only handles the last one, and would leave it behind.
+        let is_added = !self.is_fragment_changed
+            && original.is_none_or(|original| {
+                original.iter().all(|(_, text)| text != old.text.span(whole_lines(old.text, last)))
             });
-        let hidden = old.node.children().iter().take(old.node.children().len() - olds.len());
-        let hidden = hidden.filter(|node| {
-            is_added && node.form == NodeForm::Inline && news.iter().any(|new| new.means(node))
+        let overridden = old.node.children().iter().take(old.node.children().len() - old_occurrences.len());
+        let overridden = overridden.filter(|node| {
+            is_added
+                && node.form == NodeForm::Inline
+                && new_occurrences.iter().any(|new| new.has_same_meaning(node))
         });
-        let surplus = olds.iter().skip(news.len());
-        for node in surplus.chain(hidden) {
-            edits.push(SpanEdit::remove(old.text.lines_of(node.entry())));
+        let surplus = old_occurrences.iter().skip(new_occurrences.len());
+        for node in surplus.chain(overridden) {
+            edits.push(SpanEdit::remove(old.text.lines_of(node.entry_range())));
         }
 
-        if let Some(more) = news.get(olds.len()..).filter(|more| !more.is_empty()) {
-            let lines = self.lines(new, more, old.text.indentation(last.key.start));
+        if let Some(more) = new_occurrences.get(old_occurrences.len()..).filter(|more| !more.is_empty()) {
+            let lines = self.occurrence_lines(new, more, old.text.indentation(last.key.start));
             edits.push(SpanEdit::lines(old.text.next_line(last.value.end), 1, lines));
         }
         Ok(edits)
     }
 
-    /// Each occurrence, with the number of lines since the one before.
-    fn save_original(&self, old: NodeInText<'_>) -> OldText {
-        let own = counted(&self.dialect, old.node).iter().filter(|node| node.form != NodeForm::Implicit);
+    /// Saves each occurrence with the number of lines between it and the previous one.
+    fn save_original(&self, old: NodeInText<'_>) -> OriginalText {
+        let editable = effective_occurrences(&self.dialect, old.node)
+            .iter()
+            .filter(|node| node.form != NodeForm::Implicit);
 
-        let mut pieces = OldText::new();
+        let mut saved = OriginalText::new();
         let mut previous_end = None;
-        for node in own {
+        for node in editable {
             let lines = whole_lines(old.text, node);
             let gap = match previous_end {
                 Some(end) => old.text.span(end..lines.start).matches('\n').count().saturating_sub(1),
                 None => 0,
             };
             previous_end = Some(lines.end);
-            pieces.push((gap, old.text.span(lines).to_owned()));
+            saved.push((gap, old.text.span(lines).to_owned()));
         }
-        pieces
+        saved
     }
 
-    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
-        let text = ours.text;
-        let nodes = counted(&self.dialect, ours.node);
+    fn restore_original(&self, claimed: NodeInText<'_>, old: &OriginalText) -> EditResult {
+        let text = claimed.text;
+        let nodes = effective_occurrences(&self.dialect, claimed.node);
         let Some(last) = nodes.last().filter(|last| last.form != NodeForm::Implicit) else {
             return Ok(Vec::new());
         };
@@ -445,19 +486,21 @@ impl Syntax for IniSyntax {
             .iter()
             .find(|node| text.span(whole_lines(text, node)).ends_with('\\') && node.form == NodeForm::Unclear)
         {
-            return Err(ManagedError::Unclear { line: ours.at(unclear).line() });
+            return Err(ManagedError::Unclear { line: claimed.with_node(unclear).line() });
         }
 
         let pairs = nodes.iter().zip(old);
         let mut edits: Vec<SpanEdit> =
-            pairs.map(|(node, (_, old))| SpanEdit::restore(whole_lines(text, node), old)).collect();
-        edits.extend(nodes.iter().skip(old.len()).map(|node| SpanEdit::remove(text.lines_of(node.entry()))));
+            pairs.map(|(node, (_, old))| SpanEdit::replace_verbatim(whole_lines(text, node), old)).collect();
+        edits.extend(
+            nodes.iter().skip(old.len()).map(|node| SpanEdit::remove(text.lines_of(node.entry_range()))),
+        );
 
         // Occurrences that the engine removed return at their old distance, if that place is still usable.
         let mut at = text.next_line(last.value.end);
         for (gap, lines) in old.iter().skip(nodes.len()) {
             let after_gap = (0..*gap).fold(at, |at, _| text.next_line(at));
-            if ours.parents.last().is_some_and(|section| can_insert_at(section, after_gap)) {
+            if claimed.parents.last().is_some_and(|section| can_insert_at(section, after_gap)) {
                 at = after_gap;
             }
             edits.push(SpanEdit::lines(at, 0, lines.clone()));
@@ -465,41 +508,44 @@ impl Syntax for IniSyntax {
         Ok(edits)
     }
 
-    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
-        if ours.node.is_map() {
-            return vec![SpanEdit::remove(ours.text.paragraph_of(ours.node.key.clone()))];
+    fn remove(&self, claimed: NodeInText<'_>) -> Vec<SpanEdit> {
+        if claimed.node.is_map() {
+            return vec![SpanEdit::remove(
+                claimed.text.lines_with_empty_line_before(claimed.node.key.clone()),
+            )];
         }
-        let own = counted(&self.dialect, ours.node).iter().filter(|node| node.form != NodeForm::Implicit);
-        own.map(|node| SpanEdit::remove(ours.text.lines_of(node.entry()))).collect()
+        let editable = effective_occurrences(&self.dialect, claimed.node)
+            .iter()
+            .filter(|node| node.form != NodeForm::Implicit);
+        editable.map(|node| SpanEdit::remove(claimed.text.lines_of(node.entry_range()))).collect()
     }
 
-    fn is_unused(&self, map: NodeInText<'_>) -> bool {
-        let is_empty = |piece: &Range<usize>| {
-            map.text.span(map.text.next_line(piece.start)..piece.end).trim().is_empty()
-        };
-        !map.node.id.is_empty() && matches!(map.node.pieces.as_slice(), [piece] if is_empty(piece))
+    fn has_no_foreign_content(&self, map: NodeInText<'_>) -> bool {
+        let is_empty =
+            |part: &Range<usize>| map.text.span(map.text.next_line(part.start)..part.end).trim().is_empty();
+        !map.node.id.is_empty() && matches!(map.node.source_ranges.as_slice(), [part] if is_empty(part))
     }
 }
 
-/// Merges a fragment into a file. `before` are the claims of the last merge.
+/// Merges a fragment into a file.
 pub(super) fn merge(
     format: Format,
     target: &str,
     fragment: &str,
-    before: &FileClaims,
+    previous_claims: &FileClaims,
 ) -> Result<(String, FileClaims), ManagedError> {
     if matches!(format, Format::Ini | Format::Systemd) {
         check_repeated_sections(format, target, fragment)?;
     }
 
-    let is_changed = before.is_changed || before.keys.is_empty();
+    let is_fragment_changed = previous_claims.is_changed || previous_claims.keys.is_empty();
     if format == Format::Ini {
-        return plain::PlainMerge { target, fragment, before, is_changed }.run();
+        return plain::PlainMerge { target, fragment, previous_claims, is_fragment_changed }.run();
     }
 
-    let syntax = IniSyntax { is_changed, ..IniSyntax::of(format) };
-    syntax.check(fragment)?;
-    let (text, mut claims) = edit::merge(&syntax, target, fragment, before)?;
+    let syntax = IniSyntax { is_fragment_changed, ..IniSyntax::for_format(format) };
+    syntax.check_fragment(fragment)?;
+    let (text, mut claims) = edit::merge(&syntax, target, fragment, previous_claims)?;
     // The dialect is named now, so the guesses of earlier merges are forgotten.
     claims.taken.dialects.clear();
     Ok((text, claims))

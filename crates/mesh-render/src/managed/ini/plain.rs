@@ -4,8 +4,6 @@
 //! The fragment is merged into the target once in each dialect that can read both. If the results differ, a
 //! second attempt replaces comments along with their values, and a third leaves out the dialects that `hints`
 //! finds unlikely.
-//!
-//! A merge returns the new text and its claims, so that a later merge can take our keys out.
 
 use quartermaster_mesh_proto::plan::Format;
 
@@ -20,17 +18,15 @@ type MergeResult = Result<(String, FileClaims), ManagedError>;
 pub(super) struct PlainMerge<'a> {
     pub target: &'a str,
     pub fragment: &'a str,
-    /// The keys that the last merge set, and the dialects that the file could have then.
-    pub before: &'a FileClaims,
+    pub previous_claims: &'a FileClaims,
     /// The fragment is new, or differs from that of the last merge.
-    pub is_changed: bool,
+    pub is_fragment_changed: bool,
 }
 
 /// The assumptions of one attempt.
 struct Attempt {
     formats: Vec<Format>,
-    /// For a file that has none of the known dialects.
-    otherwise: Dialect,
+    fallback_dialect: Dialect,
     /// A comment after a value is replaced with it. That is right whether or not the program takes it for a
     /// comment, so more dialects agree.
     drops_comments: bool,
@@ -40,7 +36,7 @@ impl Attempt {
     /// Takes an indented line with `=` for a key, and not for a part of the value above, as Python would.
     fn ignore_indentation(&mut self) {
         self.formats.retain(|format| *format != Format::Python);
-        self.otherwise.doubts_indented_keys = false;
+        self.fallback_dialect.doubts_indented_keys = false;
         self.drops_comments = true;
     }
 }
@@ -48,7 +44,7 @@ impl Attempt {
 impl PlainMerge<'_> {
     pub(super) fn run(&self) -> MergeResult {
         let mut attempt =
-            Attempt { formats: self.possible_formats(), otherwise: COMMON, drops_comments: false };
+            Attempt { formats: self.possible_formats(), fallback_dialect: COMMON, drops_comments: false };
         // Samba ignores indentation, but often only Python's dialect can read its keys, and would then decide
         // alone.
         if hints::is_samba_with_indented_key(self.target) {
@@ -58,40 +54,41 @@ impl PlainMerge<'_> {
         // An empty fragment removes our keys. That must not fail because the dialects disagree, so it takes
         // the result that keeps most of the file.
         if self.fragment.is_empty()
-            && let Some(least) = self.results(&attempt).flatten().max_by_key(|(text, _)| text.len())
+            && let Some(longest) = self.results(&attempt).flatten().max_by_key(|(text, _)| text.len())
         {
-            return Ok(least);
+            return Ok(longest);
         }
 
-        let refusal = match self.agreed(&attempt) {
+        let refusal = match self.unanimous_result(&attempt) {
             Ok(merged) => return Ok(merged),
             Err(refusal) => refusal,
         };
 
         attempt.drops_comments = true;
-        if let Ok(merged) = self.agreed(&attempt) {
+        if let Ok(merged) = self.unanimous_result(&attempt) {
             return Ok(merged);
         }
 
-        // Only a dialect that is named may replace all lines of a repeated key.
+        // Replacing all lines of a repeated key requires a named dialect.
         if self.results(&attempt).any(|result| matches!(result, Err(ManagedError::Doubled { .. }))) {
             return Err(refusal);
         }
         self.follow_hints(&mut attempt);
-        self.agreed(&attempt).map_err(|_| refusal)
+        self.unanimous_result(&attempt).map_err(|_| refusal)
     }
 
     fn possible_formats(&self) -> Vec<Format> {
         let can_read = |format: &Format| {
-            let syntax = IniSyntax::guess(*format);
-            syntax.check(self.fragment).is_ok() && syntax.read(MergeInput::Target, self.target).is_ok()
+            let syntax = IniSyntax::for_guessed_dialect(*format);
+            syntax.check_fragment(self.fragment).is_ok()
+                && syntax.read(MergeInput::Target, self.target).is_ok()
         };
         let mut formats: Vec<Format> =
             DIALECTS.iter().map(|dialect| dialect.format).filter(can_read).collect();
 
-        // What ruled a dialect out may have been in a key that goes now. So the last merge's choice stays, in
-        // which `Format::Ini` means that no known dialect fitted.
-        let earlier = &self.before.taken.dialects;
+        // The key that ruled out a dialect may be removed by this merge, so the previous choice is kept. In
+        // that list, `Format::Ini` means that no known dialect fitted.
+        let earlier = &self.previous_claims.taken.dialects;
         if *earlier == [Format::Ini] || formats.iter().any(|format| earlier.contains(format)) {
             formats.retain(|format| earlier.contains(format));
         }
@@ -107,7 +104,7 @@ impl PlainMerge<'_> {
             return;
         }
 
-        if hints::indents_keys(self.target, self.fragment) {
+        if hints::is_indentation_only_layout(self.target, self.fragment) {
             attempt.ignore_indentation();
         }
         // In `C:\data\`, the last backslash isn't meant to continue the line, as it would in other dialects.
@@ -121,21 +118,24 @@ impl PlainMerge<'_> {
     }
 
     fn merge_as(&self, syntax: IniSyntax, attempt: &Attempt) -> MergeResult {
-        let syntax =
-            IniSyntax { is_changed: self.is_changed, drops_comments: attempt.drops_comments, ..syntax };
-        edit::merge(&syntax, self.target, self.fragment, self.before)
+        let syntax = IniSyntax {
+            is_fragment_changed: self.is_fragment_changed,
+            drops_comments: attempt.drops_comments,
+            ..syntax
+        };
+        edit::merge(&syntax, self.target, self.fragment, self.previous_claims)
     }
 
     fn results(&self, attempt: &Attempt) -> impl Iterator<Item = MergeResult> {
-        attempt.formats.iter().map(|format| self.merge_as(IniSyntax::guess(*format), attempt))
+        attempt.formats.iter().map(|format| self.merge_as(IniSyntax::for_guessed_dialect(*format), attempt))
     }
 
-    /// The result on which all dialects of this attempt agree.
-    fn agreed(&self, attempt: &Attempt) -> MergeResult {
+    fn unanimous_result(&self, attempt: &Attempt) -> MergeResult {
         let mut results = self.results(attempt);
         let Some(first) = results.next() else {
-            let syntax = IniSyntax { dialect: attempt.otherwise, ..IniSyntax::of(Format::Ini) };
-            syntax.check(self.fragment)?;
+            let syntax =
+                IniSyntax { dialect: attempt.fallback_dialect, ..IniSyntax::for_format(Format::Ini) };
+            syntax.check_fragment(self.fragment)?;
             let (text, mut claims) = self.merge_as(syntax, attempt)?;
             claims.taken.dialects = vec![Format::Ini];
             return Ok((text, claims));

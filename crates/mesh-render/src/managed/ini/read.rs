@@ -19,17 +19,16 @@ use crate::managed::text::{BLANKS, Spans as _};
 
 /// The key for lines that are neither a header nor a key, such as commands and `!include`. No real key has
 /// this name.
-pub(super) const OTHER: &str = "\n";
-pub(super) const NO_KEY: &str = "a line is neither a section, a key nor a comment";
+pub(super) const UNPARSED_LINES: &str = "\n";
+pub(super) const NOT_A_KEY: &str = "a line is neither a section, a key nor a comment";
 
-/// A node with an index of its members.
 #[derive(Default)]
-struct Indexed<T> {
+struct IndexedList<T> {
     members: Vec<T>,
     by_id: BTreeMap<String, usize>,
 }
 
-impl<T> Indexed<T> {
+impl<T> IndexedList<T> {
     /// Returns the index of the member with this ID.
     fn find_or_insert(&mut self, id: &str, new: impl FnOnce() -> T) -> usize {
         *self.by_id.entry(id.to_owned()).or_insert_with(|| {
@@ -45,11 +44,11 @@ struct IniReader<'a> {
     /// The file's dialect isn't named, so what is unusual in this one rules it out.
     is_guess: bool,
     /// Each section with its keys.
-    sections: Indexed<(TextNode, Indexed<TextNode>)>,
-    /// The index of the section that is being read.
-    current: usize,
-    /// The indentation of the last key in this section.
-    column: Option<usize>,
+    sections: IndexedList<(TextNode, IndexedList<TextNode>)>,
+    /// An index into `sections`.
+    current_section: usize,
+    /// Reset at each section header.
+    last_key_column: Option<usize>,
     /// How many conditions, loops and functions of a shell are open.
     nesting: usize,
 }
@@ -65,16 +64,16 @@ pub(super) fn read(
         .find(|(at, _)| !text.after(at + 1).trim_start_matches('\r').starts_with('\n'))
         && !matches!(dialect.format, Format::Env | Format::Php)
     {
-        return Err(source.refuse("a line ends with a carriage return but no line feed", at));
+        return Err(source.error_at("a line ends with a carriage return but no line feed", at));
     }
 
     let mut reader = IniReader {
         source,
         dialect,
         is_guess,
-        sections: Indexed::default(),
-        current: 0,
-        column: None,
+        sections: IndexedList::default(),
+        current_section: 0,
+        last_key_column: None,
         nesting: 0,
     };
 
@@ -82,7 +81,7 @@ pub(super) fn read(
     let mut at = 0;
     while at < text.len() {
         let start = at + text.indentation(at).len();
-        let last_line = reader.statement(start)?;
+        let last_line = reader.read_statement(start)?;
         at = text.next_line(last_line);
     }
     reader.end_section(text.len());
@@ -93,41 +92,44 @@ pub(super) fn read(
 }
 
 impl IniReader<'_> {
-    /// The `pieces` of a section are its parts from a header to the next one.
+    /// Each source range of a section reaches from one of its headers to the next header.
     fn begin_section(&mut self, name: &str, header: Range<usize>) {
         let id = (self.dialect.section_id)(name);
         let new = || {
             (
                 TextNode { id: id.clone(), ..TextNode::default().named(name, header.clone()) },
-                Indexed::default(),
+                IndexedList::default(),
             )
         };
-        self.current = self.sections.find_or_insert(&id, new);
-        self.column = None;
+        self.current_section = self.sections.find_or_insert(&id, new);
+        self.last_key_column = None;
 
-        if let Some((section, _)) = self.sections.members.get_mut(self.current) {
-            section.pieces.push(header);
+        if let Some((section, _)) = self.sections.members.get_mut(self.current_section) {
+            section.source_ranges.push(header);
         }
     }
 
     fn end_section(&mut self, end: usize) {
-        if let Some(piece) =
-            self.sections.members.get_mut(self.current).and_then(|(section, _)| section.pieces.last_mut())
+        if let Some(part) = self
+            .sections
+            .members
+            .get_mut(self.current_section)
+            .and_then(|(section, _)| section.source_ranges.last_mut())
         {
-            piece.end = end;
+            part.end = end;
         }
     }
 
     fn section(&self) -> &str {
-        self.sections.members.get(self.current).map_or("", |(section, _)| &section.id)
+        self.sections.members.get(self.current_section).map_or("", |(section, _)| &section.id)
     }
 
     /// Adds an occurrence of a key to the current section, and counts it against the limit of values.
     /// Spellings that the dialect takes for the same key have the same ID.
-    fn push(&mut self, name: &str, occurrence: TextNode) -> Result<(), ManagedError> {
-        self.source.count(1, 0, occurrence.key.start)?;
-        let id = if name == OTHER { name.to_owned() } else { (self.dialect.key_id)(name) };
-        let Some((_, keys)) = self.sections.members.get_mut(self.current) else { return Ok(()) };
+    fn push_occurrence(&mut self, name: &str, occurrence: TextNode) -> Result<(), ManagedError> {
+        self.source.count_against_limits(1, 0, occurrence.key.start)?;
+        let id = if name == UNPARSED_LINES { name.to_owned() } else { (self.dialect.key_id)(name) };
+        let Some((_, keys)) = self.sections.members.get_mut(self.current_section) else { return Ok(()) };
 
         let new = || TextNode {
             id: id.clone(),
@@ -141,62 +143,62 @@ impl IniReader<'_> {
         Ok(())
     }
 
-    fn push_other(&mut self, range: Range<usize>) -> Result<usize, ManagedError> {
+    fn push_unparsed(&mut self, range: Range<usize>) -> Result<usize, ManagedError> {
         let body = NodeBody::Text(self.source.text.span(range.clone()).to_owned());
-        self.push(OTHER, TextNode::inline(range.clone(), body))?;
+        self.push_occurrence(UNPARSED_LINES, TextNode::inline(range.clone(), body))?;
         Ok(range.end)
     }
 
-    /// Reads what begins here, and returns an offset in its last line.
-    fn statement(&mut self, at: usize) -> Result<usize, ManagedError> {
+    /// Returns an offset in the statement's last line.
+    fn read_statement(&mut self, at: usize) -> Result<usize, ManagedError> {
         let text = self.source.text;
         let format = self.dialect.format;
         let line = text.span(at..text.line_end(at)).trim_end();
-        if line.is_empty() || line.starts_with(self.dialect.comments) {
+        if line.is_empty() || line.starts_with(self.dialect.comment_prefixes) {
             let is_unusual = self.is_guess && format == Format::Php && line.starts_with('#');
-            return if is_unusual { Err(self.source.refuse(NO_KEY, at)) } else { Ok(at) };
+            return if is_unusual { Err(self.source.error_at(NOT_A_KEY, at)) } else { Ok(at) };
         }
 
         if line.starts_with('[') && self.dialect.sections != Sections::Never {
-            return self.bracket(line, at);
+            return self.read_bracket(line, at);
         }
         let is_shell_test = line.starts_with("[ ") || line.starts_with("[[ ");
         if line.starts_with('[') && !is_shell_test && (self.is_guess || format == Format::Env) {
-            return Err(self.source.refuse("it has a section header", at));
+            return Err(self.source.error_at("it has a section header", at));
         }
 
         if format == Format::Mysql && line.starts_with("!include") {
-            return self.push_other(at..at + line.len());
+            return self.push_unparsed(at..at + line.len());
         }
-        if self.dialect.sections == Sections::Required && self.current == 0 {
-            return Err(self.source.refuse("a line comes before the first section", at));
+        if self.dialect.sections == Sections::Required && self.current_section == 0 {
+            return Err(self.source.error_at("a line comes before the first section", at));
         }
 
-        match self.split(line) {
-            Some((name, value)) => self.key(at, name, value),
-            None if format == Format::Env => self.commands(at),
+        match self.split_key(line) {
+            Some((name, value)) => self.read_key(at, name, value),
+            None if format == Format::Env => self.read_commands(at),
             // These programs skip such a line.
             None if !self.is_guess && matches!(format, Format::Ini | Format::Systemd | Format::Php) => {
-                self.push_other(at..at + line.len())
+                self.push_unparsed(at..at + line.len())
             }
-            None => Err(self.source.refuse(NO_KEY, at)),
+            None => Err(self.source.error_at(NOT_A_KEY, at)),
         }
     }
 
     /// Reads a line that begins with `[`. That need not be a header: an address such as `[::1]` may be a key,
     /// or continue the value above.
-    fn bracket(&mut self, line: &str, at: usize) -> Result<usize, ManagedError> {
+    fn read_bracket(&mut self, line: &str, at: usize) -> Result<usize, ManagedError> {
         let is_common = self.dialect.format == Format::Ini;
-        let is_deeper = self.column.is_some_and(|above| self.source.text.column(at) > above);
+        let is_deeper = self.last_key_column.is_some_and(|above| self.source.text.column(at) > above);
         let is_value = !may_be_header(line) && (is_deeper || self.section_name(line).is_none());
         if is_value && is_common {
-            return match self.split(line) {
-                Some((name, value @ Some(_))) => self.key(at, name, value),
-                _ => self.push_other(at..at + line.len()),
+            return match self.split_key(line) {
+                Some((name, value @ Some(_))) => self.read_key(at, name, value),
+                _ => self.push_unparsed(at..at + line.len()),
             };
         }
         if is_value && self.is_guess {
-            return Err(self.source.refuse(NO_KEY, at));
+            return Err(self.source.error_at(NOT_A_KEY, at));
         }
 
         let name = match self.section_name(line) {
@@ -204,7 +206,7 @@ impl IniReader<'_> {
             name => name,
         };
         let name = name
-            .ok_or_else(|| self.source.refuse("a line starts with `[`, but is not a section header", at))?;
+            .ok_or_else(|| self.source.error_at("a line starts with `[`, but is not a section header", at))?;
         self.end_section(self.source.text.line_start(at));
         self.begin_section(name, at..at + line.len());
         Ok(at)
@@ -213,7 +215,7 @@ impl IniReader<'_> {
     fn section_name<'l>(&self, line: &'l str) -> Option<&'l str> {
         let is_end = |end: &usize| {
             let rest = line.after(end + 1).trim_start();
-            rest.is_empty() || self.dialect.header_comments && rest.starts_with(['#', ';'])
+            rest.is_empty() || self.dialect.allows_header_comments && rest.starts_with(['#', ';'])
         };
         let mut ends = line.match_indices(']').map(|(end, _)| end);
         // A bracket in quotes belongs to the name.
@@ -229,7 +231,7 @@ impl IniReader<'_> {
     }
 
     /// Returns the key of a line and the offset after its separator, if it has one.
-    fn split<'l>(&self, line: &'l str) -> Option<(&'l str, Option<usize>)> {
+    fn split_key<'l>(&self, line: &'l str) -> Option<(&'l str, Option<usize>)> {
         let Dialect { separators, format, .. } = *self.dialect;
         let mut separator_at = find_separator(line, separators);
         let mut key_end = separator_at.unwrap_or(line.len());
@@ -253,8 +255,8 @@ impl IniReader<'_> {
         let rest_start = line.len() - rest.len();
         // With flags, almost any line would be valid in these two dialects, and a guess could not rule them
         // out.
-        let may_be_flag =
-            self.dialect.flags && !(self.is_guess && matches!(format, Format::Python | Format::Properties));
+        let may_be_flag = self.dialect.allows_keys_without_value
+            && !(self.is_guess && matches!(format, Format::Python | Format::Properties));
         match separator_at {
             Some(_) if rest.starts_with(['=', ':']) => Some((name, Some(rest_start + 1))),
             // Only white space separates the key from its value.
@@ -264,10 +266,9 @@ impl IniReader<'_> {
         }
     }
 
-    /// `key_marks` is the punctuation that the dialect allows in a key. Without it, any text is a key.
     fn is_valid_key(&self, name: &str) -> bool {
-        let Dialect { separators, format, key_marks, key_id, .. } = *self.dialect;
-        let Some(marks) = key_marks else { return true };
+        let Dialect { separators, format, key_punctuation, key_id, .. } = *self.dialect;
+        let Some(marks) = key_punctuation else { return true };
         if !self.is_guess && matches!(format, Format::Systemd | Format::Php) {
             return true;
         }
@@ -279,14 +280,14 @@ impl IniReader<'_> {
     }
 
     /// Reads the value of the key at `at`. `offset` is the distance from there to the end of the separator.
-    fn value(&self, at: usize, name: &str, offset: usize) -> Result<TextNode, ManagedError> {
+    fn read_value(&self, at: usize, name: &str, offset: usize) -> Result<TextNode, ManagedError> {
         let text = self.source.text;
         let rest = text.after(at + offset);
         let rest = if self.dialect.format == Format::Env { rest } else { rest.trim_start_matches(BLANKS) };
         let start = text.len() - rest.len();
 
         let input = ValueStart { rest, section: self.section(), key: name, column: text.column(at) };
-        let mut value = (self.dialect.value)(&input).map_err(|detail| self.source.refuse(detail, at))?;
+        let mut value = (self.dialect.value)(&input).map_err(|detail| self.source.error_at(detail, at))?;
 
         // Only properties keep blanks at the end of a value, where they are rarely meant.
         let trimmed = rest.span(0..value.length).trim_end_matches(BLANKS);
@@ -300,35 +301,40 @@ impl IniReader<'_> {
         Ok(TextNode::inline(start..start + value.length, NodeBody::Text(value.meaning)))
     }
 
-    /// Reads a key. The first of its `pieces` is what follows the value on its line.
-    fn key(&mut self, at: usize, name: &str, after_separator: Option<usize>) -> Result<usize, ManagedError> {
+    /// The only source range of the new node is the text that follows the value on its line.
+    fn read_key(
+        &mut self,
+        at: usize,
+        name: &str,
+        after_separator: Option<usize>,
+    ) -> Result<usize, ManagedError> {
         let text = self.source.text;
         let format = self.dialect.format;
         let column = text.column(at);
-        let is_deeper = self.column.is_some_and(|above| column > above);
-        self.column = Some(column);
+        let is_deeper = self.last_key_column.is_some_and(|above| column > above);
+        self.last_key_column = Some(column);
         let key = at..at + name.len();
 
         // A line such as `hash:/etc/aliases` is more likely to continue the value above.
         let is_address = text.after(key.end).starts_with("://");
         if self.is_guess && is_deeper && (is_address || super::hints::is_postfix_table(text.after(at))) {
-            return Err(self.source.refuse(NO_KEY, at));
+            return Err(self.source.error_at(NOT_A_KEY, at));
         }
 
         let mut node = if let Some(offset) = after_separator {
-            self.value(at, name, offset)?
+            self.read_value(at, name, offset)?
         } else if self.is_guess && is_deeper && !is_mysql_group(self.section()) {
             // An indented word is more likely to continue the value above, except in the sections of MySQL,
             // which has flags.
-            return Err(self.source.refuse(NO_KEY, at));
+            return Err(self.source.error_at(NOT_A_KEY, at));
         } else {
-            TextNode::inline(key.end..key.end, NodeBody::Word(String::new()))
+            TextNode::inline(key.end..key.end, NodeBody::Literal(String::new()))
         };
 
         node.key = key;
         let mut end = node.value.end;
         let rest = text.span(end..text.line_end(end)).trim_end();
-        node.pieces.push(end..end + rest.len());
+        node.source_ranges.push(end..end + rest.len());
 
         let is_comment = rest.starts_with(BLANKS) && rest.trim_start().starts_with('#');
         let has_commands = format == Format::Env && !rest.is_empty() && !is_comment;
@@ -340,7 +346,7 @@ impl IniReader<'_> {
             format == Format::Ini && (is_doubted() || is_unfinished(text.span(node.value.clone())));
         if may_continue || is_part_of_command {
             if self.is_guess {
-                return Err(self.source.refuse(NO_KEY, at));
+                return Err(self.source.error_at(NOT_A_KEY, at));
             }
             // A merge refuses to replace a value whose end isn't certain.
             node.form = NodeForm::Unclear;
@@ -349,16 +355,16 @@ impl IniReader<'_> {
             node.form = NodeForm::Implicit;
         }
 
-        self.push(name, node)?;
+        self.push_occurrence(name, node)?;
         if has_commands {
-            end = self.commands(end)?;
+            end = self.read_commands(end)?;
         }
         Ok(end)
     }
 
     /// Reads the commands of a shell up to the end of their line. An assignment among them is implicit: it
     /// may or may not happen.
-    fn commands(&mut self, start: usize) -> Result<usize, ManagedError> {
+    fn read_commands(&mut self, start: usize) -> Result<usize, ManagedError> {
         let text = self.source.text;
         let mut at = start;
         // The number of words so far in the current command.
@@ -376,20 +382,20 @@ impl IniReader<'_> {
             let marker = rest.strip_prefix("<<").filter(|marker| !marker.starts_with('<'));
             let word = marker.map_or(rest, |marker| marker.trim_start_matches(['-', ' ', '\t']));
             let found = shell(&ValueStart { rest: word, section: "", key: "", column: 0 });
-            let found = found.map_err(|detail| self.source.refuse(detail, at))?;
+            let found = found.map_err(|detail| self.source.error_at(detail, at))?;
             let written = word.span(0..found.length);
 
             // `key: value`, `a.b=c` or `key = value` at the start of a line is a setting, not a command.
             let is_other_dialect = match words {
                 0 => {
                     written.ends_with(':') && written.len() > 1
-                        || written.contains('=') && self.split(written).is_none()
+                        || written.contains('=') && self.split_key(written).is_none()
                 }
                 1 => written.starts_with('='),
                 _ => false,
             };
             if is_other_dialect && start == text.line_start(start) + text.indentation(start).len() {
-                return Err(self.source.refuse("a line is not a shell variable assignment", at));
+                return Err(self.source.error_at("a line is not a shell variable assignment", at));
             }
 
             match written {
@@ -399,9 +405,9 @@ impl IniReader<'_> {
                 }
                 "fi" | "esac" | "done" | "}" if words == 0 => self.nesting = self.nesting.saturating_sub(1),
                 _ => {
-                    if let Some((name, _)) = self.split(written) {
+                    if let Some((name, _)) = self.split_key(written) {
                         let node = TextNode::inline(at..at + written.len(), NodeBody::Text(found.meaning));
-                        self.push(name, TextNode { form: NodeForm::Implicit, ..node })?;
+                        self.push_occurrence(name, TextNode { form: NodeForm::Implicit, ..node })?;
                     }
                 }
             }
@@ -415,9 +421,9 @@ impl IniReader<'_> {
 
         if let Some(delimiter) = delimiter {
             at = here_document_end(text, at, &delimiter)
-                .ok_or_else(|| self.source.refuse("a here-document is not closed", start))?;
+                .ok_or_else(|| self.source.error_at("a here-document is not closed", start))?;
         }
-        self.push_other(start..text.line_end(at))
+        self.push_unparsed(start..text.line_end(at))
     }
 }
 
@@ -488,8 +494,7 @@ fn has_deeper_key(text: &str, node: &TextNode) -> bool {
     is_deeper && below.contains('=') && !below.trim_start().starts_with(['#', ';'])
 }
 
-/// The occurrences of a key that make up its value.
-pub(super) fn counted<'n>(dialect: &Dialect, key: &'n TextNode) -> &'n [TextNode] {
+pub(super) fn effective_occurrences<'n>(dialect: &Dialect, key: &'n TextNode) -> &'n [TextNode] {
     let all = key.children();
     if dialect.repeats == Repeats::LastWins {
         all.get(all.len().saturating_sub(1)..).unwrap_or(all)

@@ -23,7 +23,7 @@ pub(super) struct ValueStart<'a> {
 }
 
 pub(super) struct ReadValue {
-    /// Without a comment and blanks at its end.
+    /// In bytes, without a trailing comment or blanks.
     pub length: usize,
     /// The text that the program gets, with an [`EXPANSION`] before each part that it would replace.
     pub meaning: String,
@@ -38,7 +38,7 @@ pub(super) const UNIT_SECTIONS: [&str; 11] =
 
 const OPEN_QUOTE: &str = "a quote is not closed";
 
-fn value(text: &str, end: usize, meaning: String) -> ReadValue {
+fn trimmed_value(text: &str, end: usize, meaning: String) -> ReadValue {
     ReadValue { length: text.span(0..end).trim_end_matches(BLANKS).len(), meaning }
 }
 
@@ -61,7 +61,7 @@ fn is_comment(line: &str) -> bool {
 }
 
 /// Joins the first line and the more deeply indented ones after it that pass the test.
-fn indented(start: &ValueStart<'_>, continues: fn(&str) -> bool) -> ReadValue {
+fn with_indented_lines(start: &ValueStart<'_>, continues: fn(&str) -> bool) -> ReadValue {
     let mut all = lines(start.rest);
     let (first, mut end) = all.next().unwrap_or_default();
     let mut meaning = first.trim().to_owned();
@@ -81,14 +81,14 @@ fn indented(start: &ValueStart<'_>, continues: fn(&str) -> bool) -> ReadValue {
         }
     }
 
-    value(start.rest, end, meaning)
+    trimmed_value(start.rest, end, meaning)
 }
 
 /// For `ini` without a named dialect. An indented line continues the value, unless it could be a key or a
 /// section header.
 #[expect(clippy::unnecessary_wraps, reason = "the form of a `ValueReader`")]
 pub(super) fn common(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
-    Ok(indented(start, |line| !line.contains('=') && !may_be_header(line.trim())))
+    Ok(with_indented_lines(start, |line| !line.contains('=') && !may_be_header(line.trim())))
 }
 
 /// False for lines that only begin like a header: the addresses `[::1]` and `[mail.example.net]:587`, a list
@@ -106,7 +106,7 @@ pub(in crate::managed) fn may_be_header(line: &str) -> bool {
 
 #[expect(clippy::unnecessary_wraps, reason = "the form of a `ValueReader`")]
 pub(super) fn python(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
-    Ok(indented(start, |_| true))
+    Ok(with_indented_lines(start, |_| true))
 }
 
 pub(super) fn systemd(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
@@ -137,7 +137,7 @@ pub(super) fn systemd(start: &ValueStart<'_>) -> Result<ReadValue, &'static str>
         }
     }
 
-    Ok(value(start.rest, end, meaning))
+    Ok(trimmed_value(start.rest, end, meaning))
 }
 
 /// Marks each `sign` as an expansion, unless it is doubled: then it stands for itself.
@@ -193,7 +193,7 @@ fn mysql_comment(line: &str) -> Option<usize> {
 }
 
 pub(super) fn mysql(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
-    /// Longer lines are split.
+    /// MySQL splits longer lines.
     const MAX_LINE: usize = 4_000;
 
     let line = start.rest.span(0..start.rest.line_end(0));
@@ -270,12 +270,12 @@ pub(super) fn git(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
         }
     }
 
-    if is_quoted { Err(OPEN_QUOTE) } else { Ok(value(text, end, meaning)) }
+    if is_quoted { Err(OPEN_QUOTE) } else { Ok(trimmed_value(text, end, meaning)) }
 }
 
 /// Reads a string of PHP or of a shell up to its closing quote. Only double quotes have escapes and
 /// expansions.
-fn quoted(
+fn read_quoted(
     text: &str,
     chars: &mut Chars<'_>,
     quote: char,
@@ -299,7 +299,7 @@ fn quoted(
                 out.extend(chars.next().map(|(_, c)| c).filter(|c| *c != '\n'));
             }
             ('$', Some('{')) if is_php => out.extend([EXPANSION, c]),
-            ('$' | '`', _) if !is_php => expansion(text, chars, c, out)?,
+            ('$' | '`', _) if !is_php => skip_expansion(text, chars, c, out)?,
             _ => out.push(c),
         }
     }
@@ -329,7 +329,7 @@ pub(super) fn php(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
             '"' | '\'' => {
                 meaning.push_str(&php_words(bare.trim_matches(BLANKS), false));
                 bare.clear();
-                quoted(text, &mut chars, c, true, &mut meaning)?;
+                read_quoted(text, &mut chars, c, true, &mut meaning)?;
                 has_operand = true;
             }
             '|' | '&' | '^' if has_operand => {
@@ -354,17 +354,16 @@ pub(super) fn php(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
         return Err(SYNTAX);
     }
 
-    let is_alone = !text.span(0..end).contains(['"', '\'']);
-    meaning.push_str(&php_words(bare.trim_matches(BLANKS), is_alone));
+    let is_entire_value = !text.span(0..end).contains(['"', '\'']);
+    meaning.push_str(&php_words(bare.trim_matches(BLANKS), is_entire_value));
     if has_operator {
         meaning = format!("{EXPANSION}{}", text.span(0..end).replace(BLANKS, ""));
     }
-    Ok(value(text, end, meaning))
+    Ok(trimmed_value(text, end, meaning))
 }
 
-/// Text without quotes, in which PHP replaces keywords, constants and variables. `is_alone`: it is the whole
-/// value.
-fn php_words(text: &str, is_alone: bool) -> String {
+/// Text without quotes, in which PHP replaces keywords, constants and variables.
+fn php_words(text: &str, is_entire_value: bool) -> String {
     let keyword = |word: &str| match word.to_ascii_lowercase().as_str() {
         "true" | "on" | "yes" => Some("1"),
         "false" | "off" | "no" | "none" | "null" => Some(""),
@@ -378,14 +377,19 @@ fn php_words(text: &str, is_alone: bool) -> String {
     };
 
     match keyword(text) {
-        Some(meaning) if is_alone => meaning.to_owned(),
+        Some(meaning) if is_entire_value => meaning.to_owned(),
         _ if text.split(BLANKS).any(is_replaced) => format!("{EXPANSION}{text}"),
         _ => text.to_owned(),
     }
 }
 
 /// Skips what a shell replaces after `$` or a backtick, or an array after `(`.
-fn expansion(text: &str, chars: &mut Chars<'_>, first: char, out: &mut String) -> Result<(), &'static str> {
+fn skip_expansion(
+    text: &str,
+    chars: &mut Chars<'_>,
+    first: char,
+    out: &mut String,
+) -> Result<(), &'static str> {
     let start = chars.peek().map_or(text.len(), |(at, _)| *at);
     let open = if first == '$' {
         chars.next_if(|(_, c)| matches!(c, '(' | '{')).map(|(_, c)| c)
@@ -427,13 +431,13 @@ pub(super) fn shell(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
 
     while let Some((at, c)) = chars.next() {
         match c {
-            '(' if at == 0 => expansion(text, &mut chars, c, &mut meaning)?,
+            '(' if at == 0 => skip_expansion(text, &mut chars, c, &mut meaning)?,
             _ if is_line_end(text, at) || " \t;&|<>()".contains(c) => {
                 return Ok(ReadValue { length: at, meaning });
             }
-            '"' | '\'' => quoted(text, &mut chars, c, false, &mut meaning)?,
+            '"' | '\'' => read_quoted(text, &mut chars, c, false, &mut meaning)?,
             '\\' => meaning.extend(chars.next().map(|(_, c)| c).filter(|c| *c != '\n')),
-            '$' | '`' => expansion(text, &mut chars, c, &mut meaning)?,
+            '$' | '`' => skip_expansion(text, &mut chars, c, &mut meaning)?,
             '~' if at == 0 || meaning.ends_with(':') => meaning.extend([EXPANSION, c]),
             _ => meaning.push(c),
         }

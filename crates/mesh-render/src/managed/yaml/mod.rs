@@ -5,24 +5,23 @@
 
 mod read;
 
-use super::edit::{Edited, NodeInText, Syntax};
+use super::edit::{EditResult, NodeInText, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
-use super::{ManagedError, MergeInput, OldText};
+use super::{ManagedError, MergeInput, OriginalText};
 
 pub(super) struct YamlSyntax {
-    /// Each top-level key is replaced as a whole, instead of merging the keys below it.
-    pub replaces: bool,
+    pub replaces_top_level_keys: bool,
     /// Write new values on one line. That also works where a block would take in the comments after it.
-    pub is_inline: bool,
+    pub writes_inline: bool,
     /// Numbers and booleans must have the same spelling. Some readers tell `1.10` from `1.1`, and `off` from
     /// `no`.
-    pub is_exact: bool,
+    pub compares_spelling: bool,
 }
 
 /// Reads any YAML, as the list of its documents.
-pub(super) fn documents(whose: MergeInput, text: &str) -> Result<Vec<TextNode>, ManagedError> {
-    read::documents(TextReader::new(whose, "yaml", text))
+pub(super) fn documents(input: MergeInput, text: &str) -> Result<Vec<TextNode>, ManagedError> {
+    read::documents(TextReader::new(input, "yaml", text))
 }
 
 fn quoted(text: &str) -> String {
@@ -35,14 +34,17 @@ fn inline(new: NodeInText<'_>) -> String {
     let written = new.value();
     match &new.node.body {
         NodeBody::Map(_) => {
-            format!("{{{}}}", nodes.map(|node| inline_member(new.at(node))).collect::<Vec<_>>().join(", "))
+            format!(
+                "{{{}}}",
+                nodes.map(|node| inline_member(new.with_node(node))).collect::<Vec<_>>().join(", ")
+            )
         }
         NodeBody::List(_) => {
-            format!("[{}]", nodes.map(|node| inline(new.at(node))).collect::<Vec<_>>().join(", "))
+            format!("[{}]", nodes.map(|node| inline(new.with_node(node))).collect::<Vec<_>>().join(", "))
         }
         NodeBody::Text(text) => quoted(text),
-        NodeBody::Word(word) if written.is_empty() || written.starts_with(['*', '&']) => word.clone(),
-        NodeBody::Word(_) => written.to_owned(),
+        NodeBody::Literal(word) if written.is_empty() || written.starts_with(['*', '&']) => word.clone(),
+        NodeBody::Literal(_) => written.to_owned(),
     }
 }
 
@@ -53,27 +55,27 @@ fn inline_member(new: NodeInText<'_>) -> String {
 }
 
 /// The offset after the colon of a key.
-fn after_colon(of: NodeInText<'_>) -> usize {
-    let between = of.text.span(of.node.key.end..of.node.value.start);
-    of.node.key.end + between.find(':').map_or(0, |at| at + 1)
+fn after_colon(entry: NodeInText<'_>) -> usize {
+    let between = entry.text.span(entry.node.key.end..entry.node.value.start);
+    entry.node.key.end + between.find(':').map_or(0, |at| at + 1)
 }
 
 /// The comment on the line of a key whose value begins below it, with the blanks before it.
-fn key_comment(of: NodeInText<'_>) -> &str {
-    let rest = of.text.span(after_colon(of)..of.text.line_end(after_colon(of)));
+fn key_comment(entry: NodeInText<'_>) -> &str {
+    let rest = entry.text.span(after_colon(entry)..entry.text.line_end(after_colon(entry)));
     let value = rest.trim_start();
     if value.starts_with(['|', '>']) {
         return value.trim_start_matches(|c| !BLANKS.contains(&c));
     }
-    if value.starts_with('#') && of.node.value.start > after_colon(of) + rest.len() { rest } else { "" }
+    if value.starts_with('#') && entry.node.value.start > after_colon(entry) + rest.len() { rest } else { "" }
 }
 
 impl YamlSyntax {
     /// What follows the colon, for a key in this column.
-    fn tail(&self, new: NodeInText<'_>, column: usize) -> String {
+    fn text_after_colon(&self, new: NodeInText<'_>, column: usize) -> String {
         let has_colon = after_colon(new) != new.node.key.end;
         // An alias is written out, because its anchor is in the template and may not be in the file.
-        if self.is_inline || new.node.any(&|node| node.form == NodeForm::Alias) || !has_colon {
+        if self.writes_inline || new.node.any(&|node| node.form == NodeForm::Alias) || !has_colon {
             return format!(" {}", inline(new));
         }
 
@@ -84,7 +86,7 @@ impl YamlSyntax {
 
     /// Replaces the value of a key that isn't in brackets, and keeps the spacing and the comment of its line.
     fn replace_in_block(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> SpanEdit {
-        let mut tail = self.tail(new, old.text.column(old.node.key.start));
+        let mut tail = self.text_after_colon(new, old.text.column(old.node.key.start));
 
         let gap = old.text.span(after_colon(old)..old.node.value.start);
         let value = tail.trim_start_matches(BLANKS);
@@ -94,7 +96,7 @@ impl YamlSyntax {
         }
 
         let comment = key_comment(old);
-        if self.is_inline || key_comment(new).is_empty() {
+        if self.writes_inline || key_comment(new).is_empty() {
             tail.insert_str(tail.line_end(0), comment);
         }
 
@@ -111,8 +113,8 @@ impl YamlSyntax {
     }
 }
 
-/// Where a new key of a map goes: after its last value and the comments that belong to that.
-fn end_of(map: NodeInText<'_>, column: usize) -> usize {
+/// Where a new key of a map goes: after its last value and the comments that belong to that value.
+fn insertion_point(map: NodeInText<'_>, column: usize) -> usize {
     let text = map.text;
     let Some(last) = map.node.members().last() else { return text.len() };
 
@@ -133,41 +135,41 @@ impl Syntax for YamlSyntax {
         "yaml"
     }
 
-    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
-        let mut roots = documents(whose, text)?.into_iter();
+    fn read(&self, input: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let mut roots = documents(input, text)?.into_iter();
         let root = roots.next().filter(|root| !root.value.is_empty()).unwrap_or_default();
         match roots.next() {
-            Some(second) => Err(TextReader::new(whose, self.name(), text)
-                .refuse("it has several documents", second.value.start)),
+            Some(second) => Err(TextReader::new(input, self.name(), text)
+                .error_at("it has several documents", second.value.start)),
             None => Ok(root),
         }
     }
 
-    fn is_whole(&self, _: NodeInText<'_>) -> bool {
-        self.replaces
+    fn counts_as_one_value(&self, _: NodeInText<'_>) -> bool {
+        self.replaces_top_level_keys
     }
 
     fn lets_maps_replace_values(&self) -> bool {
         true
     }
 
-    fn is_same(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
-        // Null, which `is_vacant` finds here, may have any spelling.
-        let is_spelled = matches!(new.node.body, NodeBody::Word(_))
-            && !new.node.is_vacant()
+    fn has_same_value(&self, old: NodeInText<'_>, new: NodeInText<'_>) -> bool {
+        // Null may have any spelling.
+        let is_spelled = matches!(new.node.body, NodeBody::Literal(_))
+            && !new.node.is_empty_map_or_null()
             && new.node.form != NodeForm::Alias;
-        let needs_respelling = self.is_exact && is_spelled && old.value() != new.value();
-        old.node.means(new.node) && !needs_respelling
+        let needs_respelling = self.compares_spelling && is_spelled && old.value() != new.value();
+        old.node.has_same_meaning(new.node) && !needs_respelling
     }
 
-    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> Edited {
+    fn add(&self, map: NodeInText<'_>, new: NodeInText<'_>) -> EditResult {
         // YAML's merge key `<<` is shallow. If it provides a map of this name, ours would hide all its keys.
         if new.node.is_map()
-            && !self.replaces
+            && !self.replaces_top_level_keys
             && let Some(merged) = map.node.member("<<")
             && merged.children().iter().chain([merged]).any(|from| from.member(&new.node.id).is_some())
         {
-            return Err(ManagedError::Anchor { line: map.at(merged).line() });
+            return Err(ManagedError::Anchor { line: map.with_node(merged).line() });
         }
 
         if map.node.form == NodeForm::Inline {
@@ -175,11 +177,11 @@ impl Syntax for YamlSyntax {
         }
 
         let column = map.node.members().first().map_or(0, |first| map.text.column(first.key.start));
-        let lines = [&" ".repeat(column), new.key(), ":", &self.tail(new, column)].concat();
-        Ok(vec![SpanEdit::lines(end_of(map, column), map.parents.len(), lines)])
+        let lines = [&" ".repeat(column), new.key(), ":", &self.text_after_colon(new, column)].concat();
+        Ok(vec![SpanEdit::lines(insertion_point(map, column), map.parents.len(), lines)])
     }
 
-    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OldText>) -> Edited {
+    fn replace(&self, old: NodeInText<'_>, new: NodeInText<'_>, _: Option<&OriginalText>) -> EditResult {
         if old.parents.is_empty() {
             return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
         }
@@ -187,14 +189,14 @@ impl Syntax for YamlSyntax {
         // A block scalar that ends the file without a line ending would gain one, and so change its value, if
         // it was later restored above another key.
         let is_unended = |node: &TextNode| {
-            let written = old.at(node).value();
+            let written = old.with_node(node).value();
             node.value.end == old.text.len()
                 && written.starts_with(['|', '>'])
                 && !written.span(0..written.line_end(0)).contains('-')
         };
         if old.node.any(&is_unended) {
             return Err(TextReader::new(MergeInput::Target, self.name(), old.text)
-                .refuse("its last line does not end with a newline", old.text.len()));
+                .error_at("its last line does not end with a newline", old.text.len()));
         }
 
         if old.inline_parent().is_some() {
@@ -210,24 +212,24 @@ impl Syntax for YamlSyntax {
     }
 
     /// The entry up to the end of its last line, and its column.
-    fn save_original(&self, old: NodeInText<'_>) -> OldText {
+    fn save_original(&self, old: NodeInText<'_>) -> OriginalText {
         let is_inline = old.parents.is_empty() || old.inline_parent().is_some();
         let end = if is_inline { old.node.value.end } else { old.text.line_end(old.node.value.end) };
         vec![(old.text.column(old.node.key.start), old.text.span(old.node.key.start..end).to_owned())]
     }
 
-    fn restore(&self, ours: NodeInText<'_>, old: &OldText) -> Edited {
+    fn restore_original(&self, claimed: NodeInText<'_>, old: &OriginalText) -> EditResult {
         let Some((column, text)) = old.first() else { return Ok(Vec::new()) };
-        let mut entry = ours.node.entry();
-        if ours.parents.is_empty() {
-            return Ok(vec![SpanEdit::restore(entry, text)]);
+        let mut entry = claimed.node.entry_range();
+        if claimed.parents.is_empty() {
+            return Ok(vec![SpanEdit::replace_verbatim(entry, text)]);
         }
 
-        if ours.inline_parent().is_none() {
-            entry.end = ours.text.line_end(entry.end);
-            let now = ours.text.column(entry.start);
+        if claimed.inline_parent().is_none() {
+            entry.end = claimed.text.line_end(entry.end);
+            let now = claimed.text.column(entry.start);
             let text = if now == *column { text.clone() } else { reindent(text, *column, &" ".repeat(now)) };
-            return Ok(vec![SpanEdit::restore(entry, text)]);
+            return Ok(vec![SpanEdit::replace_verbatim(entry, text)]);
         }
 
         // The file's program may have rewritten the parent in brackets since. If the saved text would mean
@@ -235,19 +237,19 @@ impl Syntax for YamlSyntax {
         let block = reindent(text, *column, "") + "\n";
         let bracketed = format!("{{{text}}}");
         if let Ok(original) = self.read(MergeInput::Target, &block)
-            && !self.read(MergeInput::Target, &bracketed).is_ok_and(|root| root.means(&original))
+            && !self.read(MergeInput::Target, &bracketed).is_ok_and(|root| root.has_same_meaning(&original))
             && let Some(node) = original.members().first()
         {
             let member = inline_member(NodeInText { text: &block, node, parents: &[] });
-            return Ok(vec![SpanEdit::restore(entry, member)]);
+            return Ok(vec![SpanEdit::replace_verbatim(entry, member)]);
         }
-        Ok(vec![SpanEdit::restore(entry, text)])
+        Ok(vec![SpanEdit::replace_verbatim(entry, text)])
     }
 
-    fn remove(&self, ours: NodeInText<'_>) -> Vec<SpanEdit> {
-        match ours.inline_parent() {
-            Some(parent) => vec![parent.remove_inline(ours.node)],
-            None => vec![SpanEdit::remove(ours.text.lines_of(ours.node.entry()))],
+    fn remove(&self, claimed: NodeInText<'_>) -> Vec<SpanEdit> {
+        match claimed.inline_parent() {
+            Some(parent) => vec![parent.remove_inline(claimed.node)],
+            None => vec![SpanEdit::remove(claimed.text.lines_of(claimed.node.entry_range()))],
         }
     }
 }

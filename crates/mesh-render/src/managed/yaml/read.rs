@@ -14,15 +14,14 @@ use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
 use crate::managed::text::Spans as _;
 
 const INVALID: &str = "it is not valid YAML";
-/// In a copy, this many bytes of text count as one more value.
+/// In the copy that an alias makes, this many bytes of text count as one more value.
 const BYTES_PER_VALUE: usize = 64;
 
 struct YamlReader<'a, 'p> {
     source: TextReader<'a>,
     parser: Parser<&'p [u8]>,
     anchors: BTreeMap<String, NodeBody>,
-    /// The end of the last event.
-    at: usize,
+    last_event_end: usize,
 }
 
 /// Returns the root of each document.
@@ -31,7 +30,7 @@ pub(super) fn documents(source: TextReader<'_>) -> Result<Vec<TextNode>, Managed
     let ended = [source.text, if source.text.ends_with('\n') { "" } else { "\n" }].concat();
     let mut parser = Parser::new();
     parser.set_input(ended.as_bytes());
-    let mut reader = YamlReader { source, parser, anchors: BTreeMap::new(), at: 0 };
+    let mut reader = YamlReader { source, parser, anchors: BTreeMap::new(), last_event_end: 0 };
 
     let mut roots = Vec::new();
     loop {
@@ -47,11 +46,11 @@ pub(super) fn documents(source: TextReader<'_>) -> Result<Vec<TextNode>, Managed
 }
 
 /// The number of values and the depth of a copy. A long text counts as several values.
-fn size(body: &NodeBody) -> (usize, usize) {
+fn count_and_depth(body: &NodeBody) -> (usize, usize) {
     match body {
-        NodeBody::Text(text) | NodeBody::Word(text) => (1 + text.len() / BYTES_PER_VALUE, 0),
+        NodeBody::Text(text) | NodeBody::Literal(text) => (1 + text.len() / BYTES_PER_VALUE, 0),
         NodeBody::Map(nodes) | NodeBody::List(nodes) => nodes.iter().fold((1, 0), |(count, depth), node| {
-            let (more, below) = size(&node.body);
+            let (more, below) = count_and_depth(&node.body);
             (count + more + node.name.len() / BYTES_PER_VALUE, depth.max(below + 1))
         }),
     }
@@ -66,21 +65,21 @@ impl YamlReader<'_, '_> {
         // The library panics on a few invalid texts, such as a comma directly after a tag.
         match catch_unwind(AssertUnwindSafe(|| self.parser.parse())) {
             Ok(Ok(event)) => {
-                self.at = self.offset(event.end_mark);
+                self.last_event_end = self.offset(event.end_mark);
                 Ok(event)
             }
             Ok(Err(error)) => {
-                let at = error.problem_mark().map_or(self.at, |mark| self.offset(mark));
-                Err(self.source.refuse(INVALID, at))
+                let at = error.problem_mark().map_or(self.last_event_end, |mark| self.offset(mark));
+                Err(self.source.error_at(INVALID, at))
             }
-            Err(_) => Err(self.source.refuse(INVALID, self.at)),
+            Err(_) => Err(self.source.error_at(INVALID, self.last_event_end)),
         }
     }
 
     fn node(&mut self, event: Event, depth: usize) -> Result<TextNode, ManagedError> {
         let text = self.source.text;
         let start = self.offset(event.start_mark);
-        self.source.count(1, depth, start)?;
+        self.source.count_against_limits(1, depth, start)?;
 
         let is_map = matches!(event.data, EventData::MappingStart { .. });
         let (node, anchor) = match event.data {
@@ -88,16 +87,23 @@ impl YamlReader<'_, '_> {
                 let body = self
                     .anchors
                     .get(&anchor)
-                    .ok_or_else(|| self.source.refuse("an alias has no anchor", start))?;
-                let (count, below) = size(body);
-                self.source.count(count, depth + below, start)?;
-                (TextNode { form: NodeForm::Alias, ..TextNode::inline(start..self.at, body.clone()) }, None)
+                    .ok_or_else(|| self.source.error_at("an alias has no anchor", start))?;
+                let (count, below) = count_and_depth(body);
+                self.source.count_against_limits(count, depth + below, start)?;
+                (
+                    TextNode {
+                        form: NodeForm::Alias,
+                        ..TextNode::inline(start..self.last_event_end, body.clone())
+                    },
+                    None,
+                )
             }
             EventData::Scalar { anchor, tag, mut value, style, .. } => {
-                let mut written = text.span(start..self.at);
+                let mut written = text.span(start..self.last_event_end);
                 if matches!(style, ScalarStyle::Literal | ScalarStyle::Folded) {
                     // The line ending that `documents` has added is not a part of the value.
-                    let is_unended = self.at == text.len() && !written.trim_end_matches(' ').ends_with('\n');
+                    let is_unended =
+                        self.last_event_end == text.len() && !written.trim_end_matches(' ').ends_with('\n');
                     if is_unended && value.ends_with('\n') {
                         value.pop();
                     }
@@ -105,28 +111,28 @@ impl YamlReader<'_, '_> {
                 }
 
                 let body = match tag.as_deref() {
-                    None if style == ScalarStyle::Plain => plain(value),
+                    None if style == ScalarStyle::Plain => plain_scalar(value),
                     None | Some("tag:yaml.org,2002:str") => NodeBody::Text(value),
-                    Some(tag) => NodeBody::Word(format!("!<{tag}> {value}")),
+                    Some(tag) => NodeBody::Literal(format!("!<{tag}> {value}")),
                 };
                 (TextNode::inline(start..start + written.len(), body), anchor)
             }
             EventData::MappingStart { anchor, .. } | EventData::SequenceStart { anchor, .. } => {
                 (self.collection(start, is_map, depth)?, anchor)
             }
-            _ => return Err(self.source.refuse(INVALID, start)),
+            _ => return Err(self.source.error_at(INVALID, start)),
         };
 
         if let Some(anchor) = anchor {
             // The table of anchors holds a copy too.
-            self.source.count(size(&node.body).0, depth, start)?;
+            self.source.count_against_limits(count_and_depth(&node.body).0, depth, start)?;
             self.anchors.insert(anchor, node.body.clone());
         }
         Ok(node)
     }
 
     fn collection(&mut self, start: usize, is_map: bool, depth: usize) -> Result<TextNode, ManagedError> {
-        let is_inline = self.source.text.span(start..self.at).ends_with(['[', '{']);
+        let is_inline = self.source.text.span(start..self.last_event_end).ends_with(['[', '{']);
         let mut nodes: Vec<TextNode> = Vec::new();
         loop {
             let event = self.next()?;
@@ -151,7 +157,7 @@ impl YamlReader<'_, '_> {
         // Without brackets, the end event comes after any comments and empty lines that follow.
         let end = match nodes.last() {
             Some(last) if !is_inline => last.value.end,
-            _ => self.at,
+            _ => self.last_event_end,
         };
         let body = if is_map { NodeBody::Map(nodes) } else { NodeBody::List(nodes) };
         Ok(TextNode {
@@ -174,9 +180,9 @@ fn trim_block_scalar<'t>(written: &'t str, value: &str) -> &'t str {
     trimmed.strip_suffix('\r').unwrap_or(trimmed)
 }
 
-/// A scalar without quotes is only a text if YAML 1.1 and 1.2 agree on that. Anything else is a `Word`, such
-/// as a number or a boolean, which never equals a quoted text.
-fn plain(text: String) -> NodeBody {
+/// A scalar without quotes is only a text if YAML 1.1 and 1.2 agree on that. Anything else is a `Literal`,
+/// such as a number or a boolean, which never equals a quoted text.
+fn plain_scalar(text: String) -> NodeBody {
     let word = match (Scalar::of(&text), text.as_str()) {
         (Scalar::Null, _) => "null",
         (Scalar::Bool(true), _) => "true",
@@ -189,7 +195,7 @@ fn plain(text: String) -> NodeBody {
         }
         _ => return NodeBody::Text(text),
     };
-    NodeBody::word(word)
+    NodeBody::literal(word)
 }
 
 fn has_radix(digits: &str, radix: u32) -> bool {
