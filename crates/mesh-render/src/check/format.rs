@@ -1,56 +1,50 @@
 //! Renders a template, and ensures that each value changes only its own setting.
 //!
-//! If a plan declares the format of a text, the template is also rendered with dummy values: harmless numbers, one
-//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for example
-//! by closing a quote or by adding a line with another key, is refused.
-//!
-//! A value is `written` with the quotes and escapes of its filter, and `meant` is what the program should
-//! read. The value of a collection consists of whole lines from several modules.
+//! If a plan declares the format of a text, the template is also rendered with dummy values: harmless
+//! numbers, one for each placeholder. Both texts are parsed and must have the same settings. A value that
+//! changes other settings, for example by closing a quote or by adding a line with another key, is refused.
 
 use std::borrow::Cow;
 
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::secrets::{first_changed, suggested_filter};
+use super::secrets::{first_misread_secret, suggested_filter};
 use super::{CheckError, Meaning, ParsedTemplate};
 use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
 use crate::template::jinja::Rendered;
-use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
+use crate::template::{InsertedValue, Template, Value, ValueFilter, chomped};
 
-/// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
-/// in every format, quoted or not, and this one is too long to be in a template by chance.
-const DUMMY: usize = 900_000_000;
-/// Prefix of all dummy values, and their number of digits.
-const DUMMY_START: &str = "900";
+/// Later placeholders get the numbers that follow. A number is valid in every format, quoted or not, and this
+/// one is too long to be in a template by chance.
+const FIRST_DUMMY: usize = 900_000_000;
+const DUMMY_PREFIX: &str = "900";
 const DUMMY_DIGITS: usize = 9;
-/// First number of a second set of dummy values. Settings that differ between the two sets contain a
-/// placeholder.
-const OTHER_DUMMY: usize = 800_000_000;
+/// Settings that differ between the two sets of dummy values contain a placeholder.
+const FIRST_ALTERNATE_DUMMY: usize = 800_000_000;
 
 /// The index of a value that cannot be written, and the reason.
-pub(super) type Refusal = (usize, &'static str);
+pub(super) type RejectedValue = (usize, &'static str);
 
 /// A template with a value for each placeholder.
 #[derive(Clone)]
 pub(super) struct RenderContext<'a> {
     pub format: Format,
     template: &'a Template,
-    /// Each with its kind, as far as it matters: a secret, a collection, or config for all others.
-    pub values: Vec<(Inserted, Kind)>,
+    /// The checks only distinguish secrets, collections, and all other kinds.
+    pub values: Vec<(InsertedValue, Kind)>,
 }
 
 impl RenderContext<'_> {
-    /// The text with dummy values, from `first` on, for the values with these indexes. Collections may add
-    /// lines, so they have none.
-    fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
+    /// Collections may add lines, so they are never replaced by dummy values.
+    fn with_dummy_values_from(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
         let mut texts: Vec<Cow<'_, [u8]>> = Vec::new();
         for (at, (value, kind)) in self.values.iter().enumerate() {
             if is_replaced(at) && *kind != Kind::Collected {
                 // A dummy value keeps what the value's filter puts around it, such as quotes.
-                let [open, close] = &value.around;
-                let text = format!("{open}{}{}{close}", letter(self.format), first + at);
+                let [open, close] = &value.delimiters;
+                let text = format!("{open}{}{}{close}", dummy_letter(self.format), first + at);
                 texts.push(Cow::Owned(text.into_bytes()));
             } else {
                 texts.push(Cow::Borrowed(value.written.as_bytes()));
@@ -61,37 +55,35 @@ impl RenderContext<'_> {
     }
 
     pub(crate) fn with_dummy_values(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
-        self.numbered(DUMMY, is_replaced)
+        self.with_dummy_values_from(FIRST_DUMMY, is_replaced)
     }
 
     pub(super) fn text(&self) -> Vec<u8> {
         self.with_dummy_values(|_| false)
     }
 
-    /// Finds the first value that can't be written safely.
-    pub(crate) fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
-        if let Some(at) = self.first_spreading()? {
+    pub(crate) fn first_rejected_value(&self, path: &str) -> Result<Option<RejectedValue>, ManagedError> {
+        if let Some(at) = self.first_value_changing_other_settings()? {
             return Ok(Some((at, "the value would change other settings or make the file invalid")));
         }
         // A secret that stays in its setting must also be read back exactly as it was meant.
-        Ok(first_changed(self, path)
+        Ok(first_misread_secret(self, path)
             .map(|at| (at, "the application would read a different value from the file")))
     }
 
-    /// The index of the first value that changes more than its own setting.
-    fn first_spreading(&self) -> Result<Option<usize>, ManagedError> {
+    fn first_value_changing_other_settings(&self) -> Result<Option<usize>, ManagedError> {
         let template = settings(self.format, &self.with_dummy_values(|_| true))?;
-        let others = settings(self.format, &self.numbered(OTHER_DUMMY, |_| true))?;
+        let alternate = settings(self.format, &self.with_dummy_values_from(FIRST_ALTERNATE_DUMMY, |_| true))?;
         // Settings that are equal for both sets contain no placeholder and must not change.
-        let is_fixed: Vec<bool> = template.iter().zip(&others).map(|(a, b)| a.value == b.value).collect();
+        let is_fixed: Vec<bool> = template.iter().zip(&alternate).map(|(a, b)| a.value == b.value).collect();
 
         // Whether the settings are intact if the first `rendered` placeholders have their real values.
-        let is_kept = |rendered: usize| {
+        let are_settings_intact = |rendered: usize| {
             let values = self.values.get(..rendered).unwrap_or_default();
             let found = settings(self.format, &self.with_dummy_values(|at| at >= rendered));
-            found.is_ok_and(|found| is_alike(self.format, &template, &is_fixed, &found, values))
+            found.is_ok_and(|found| has_expected_settings(self.format, &template, &is_fixed, &found, values))
         };
-        if is_kept(self.values.len()) {
+        if are_settings_intact(self.values.len()) {
             return Ok(None);
         }
 
@@ -101,7 +93,7 @@ impl RenderContext<'_> {
         let mut bad = self.values.len();
         while bad.saturating_sub(good) > 1 {
             let middle = good.midpoint(bad);
-            if is_kept(middle) {
+            if are_settings_intact(middle) {
                 good = middle;
             } else {
                 bad = middle;
@@ -119,8 +111,8 @@ impl ParsedTemplate {
     /// another text. The error names the first such value.
     pub fn render(&self, meanings: &[Meaning], values: &[Value]) -> Result<Vec<u8>, CheckError> {
         let Some(jinja) = &self.jinja else {
-            let values = self.inserted(meanings, values)?;
-            return self.verified(&self.template, values, |line| line);
+            let values = self.apply_filters(meanings, values)?;
+            return self.render_checked(&self.template, values, |line| line);
         };
 
         let failed = |error| CheckError::jinja(&self.name, error);
@@ -141,15 +133,18 @@ impl ParsedTemplate {
             };
             (output, kind)
         });
-        self.verified(&template, outputs.collect(), |index| jinja.line_of(values, index))
+        self.render_checked(&template, outputs.collect(), |index| jinja.line_of(values, index))
     }
 
-    /// Applies the filters of each placeholder to its value.
-    fn inserted(&self, meanings: &[Meaning], values: &[Value]) -> Result<Vec<(Inserted, Kind)>, CheckError> {
+    fn apply_filters(
+        &self,
+        meanings: &[Meaning],
+        values: &[Value],
+    ) -> Result<Vec<(InsertedValue, Kind)>, CheckError> {
         let mut filtered = Vec::new();
         for (at, (placeholder, meaning)) in self.template.placeholders().zip(meanings).enumerate() {
             let value = values.get(at).cloned().unwrap_or_default();
-            let inserted = Inserted::new(value, &placeholder.filters)
+            let inserted = InsertedValue::new(value, &placeholder.filters)
                 .map_err(|error| CheckError::value(placeholder, error.into()))?;
             filtered.push((inserted, meaning.kind()));
         }
@@ -158,10 +153,10 @@ impl ParsedTemplate {
 
     /// Returns the rendered text if it passes the checks of its format. `line` converts the position that a
     /// placeholder has stored to its line in the template.
-    fn verified(
+    fn render_checked(
         &self,
         template: &Template,
-        values: Vec<(Inserted, Kind)>,
+        values: Vec<(InsertedValue, Kind)>,
         line: impl Fn(usize) -> usize,
     ) -> Result<Vec<u8>, CheckError> {
         let Some(format) = self.format else {
@@ -169,17 +164,17 @@ impl ParsedTemplate {
         };
 
         let context = RenderContext { format, template, values };
-        // This applies `first_refusal`. If a secret's final line break is the cause, it is left out instead.
-        let (at, what) = match context.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
+        // A secret that only fails the checks because of its final line break is written without it.
+        let (at, what) = match context.checked_text(&self.path).map_err(|error| self.format_error(error))? {
             Ok(text) => return Ok(text),
             Err(refusal) => refusal,
         };
 
         let Some((found, (value, kind))) = template.placeholders().zip(&context.values).nth(at) else {
-            return Err(self.unreadable(ManagedError::Broken { format: format.as_text_str() }));
+            return Err(self.format_error(ManagedError::Broken { format: format.as_text_str() }));
         };
         // The usual advice is to add a filter, which is of no use if the value has the right one already.
-        let has_line_break = chomped(value.meant.as_bytes()).is_some();
+        let has_line_break = chomped(value.intended.as_bytes()).is_some();
         let help = if value.filter == Some(ValueFilter::Quote(format)) && !has_line_break {
             "the filter cannot escape this value at this position; remove any quotes around it, or use the \
              filter `base64`"
@@ -191,7 +186,7 @@ impl ParsedTemplate {
                 has_line_break || found.filters.contains(&ValueFilter::Chomp),
             )
         };
-        let trim = if *kind == Kind::Secret && is_padded(value.meant.as_bytes()) {
+        let trim = if *kind == Kind::Secret && is_padded(value.intended.as_bytes()) {
             ". If the whitespace around the secret is unintended, store the secret again with `vault set --trim`"
         } else {
             ""
@@ -199,7 +194,7 @@ impl ParsedTemplate {
 
         let mut found = found.clone();
         found.line = line(found.line);
-        Err(self.fault(&found, &format!("{what}: {help}{trim}"), None))
+        Err(self.placeholder_error(&found, &format!("{what}: {help}{trim}"), None))
     }
 
     /// Checks that the template has the declared format and can be merged into a file, before any value is
@@ -212,9 +207,9 @@ impl ParsedTemplate {
         }
 
         let context =
-            RenderContext { format, template: &self.template, values: self.inserted(meanings, &[])? };
+            RenderContext { format, template: &self.template, values: self.apply_filters(meanings, &[])? };
         let text = context.with_dummy_values(|_| true);
-        settings(format, &text).map_err(|error| self.unreadable(error))?;
+        settings(format, &text).map_err(|error| self.format_error(error))?;
 
         // A `managed` text is merged into a file that has other keys too. If one value is the whole text,
         // there are no keys to merge yet.
@@ -223,16 +218,15 @@ impl ParsedTemplate {
             && !is_single_value
         {
             managed::merge(managed, "", None, &text, &FileClaims::default())
-                .map_err(|error| self.unreadable(error))?;
+                .map_err(|error| self.format_error(error))?;
         }
         Ok(())
     }
 
-    /// A warning for each secret that has no filter although the format is known.
-    pub(super) fn unfiltered_secrets(&self) -> Vec<String> {
+    pub(super) fn unfiltered_secret_warnings(&self) -> Vec<String> {
         let Some(format) = self.format else { return Vec::new() };
         let found: Vec<_> = match &self.jinja {
-            Some(jinja) => jinja.unfiltered.iter().collect(),
+            Some(jinja) => jinja.unfiltered_secrets.iter().collect(),
             None => self
                 .template
                 .placeholders()
@@ -256,15 +250,15 @@ impl ParsedTemplate {
             .collect()
     }
 
-    fn unreadable(&self, error: ManagedError) -> CheckError {
+    fn format_error(&self, error: ManagedError) -> CheckError {
         CheckError::Format { template: self.name.clone(), error }
     }
 }
 
 /// Whether an output of a Jinja template is the text of one of its collections.
-fn is_collection(output: &Inserted, meanings: &[Meaning], values: &[Value]) -> bool {
+fn is_collection(output: &InsertedValue, meanings: &[Meaning], values: &[Value]) -> bool {
     meanings.iter().zip(values).any(|(meaning, value)| {
-        meaning.kind() == Kind::Collected && value.as_bytes() == output.meant.as_bytes()
+        meaning.kind() == Kind::Collected && value.as_bytes() == output.intended.as_bytes()
     })
 }
 
@@ -277,19 +271,21 @@ fn is_padded(value: &[u8]) -> bool {
 /// Compares the settings of a rendered text with those of its template, after replacing the dummy values in
 /// the template's keys with values. A value may be a list or an object and have settings of its own. Fixed
 /// settings must not change.
-fn is_alike(
+fn has_expected_settings(
     format: Format,
     template: &[Setting],
     is_fixed: &[bool],
     found: &[Setting],
-    values: &[(Inserted, Kind)],
+    values: &[(InsertedValue, Kind)],
 ) -> bool {
     let mut found = found.iter().peekable();
     for (setting, is_fixed) in template.iter().zip(is_fixed) {
         let path: Vec<String> = setting
             .path
             .iter()
-            .map(|part| restored(format, part, |at| Some(lossless(values.get(at)?.0.meant.as_bytes()))))
+            .map(|part| {
+                replace_dummy_values(format, part, |at| Some(lossless(values.get(at)?.0.intended.as_bytes())))
+            })
             .collect();
         let is_within = |other: &Setting| starts_with_path(&other.path, &path, &setting.path);
 
@@ -321,16 +317,20 @@ fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]
 }
 
 /// Replaces the dummy values in a text with the values for their indexes.
-pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) -> Option<String>) -> String {
+pub(super) fn replace_dummy_values(
+    format: Format,
+    text: &str,
+    mut value: impl FnMut(usize) -> Option<String>,
+) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find(DUMMY_START) {
+    while let Some(at) = rest.find(DUMMY_PREFIX) {
         let (before, from) = rest.split_at(at);
         let number = from.get(..DUMMY_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
-        let value = number.and_then(|number| value(number.checked_sub(DUMMY)?));
+        let value = number.and_then(|number| value(number.checked_sub(FIRST_DUMMY)?));
 
         if let Some(value) = value {
-            out.push_str(before.strip_suffix(letter(format)).unwrap_or(before));
+            out.push_str(before.strip_suffix(dummy_letter(format)).unwrap_or(before));
             out.push_str(&value);
             rest = from.split_at(DUMMY_DIGITS).1;
         } else {
@@ -343,11 +343,11 @@ pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) 
     out + rest
 }
 
-/// What a dummy value begins with. In several dialects of INI, no key begins with a digit.
-const fn letter(format: Format) -> &'static str {
+/// In several dialects of INI, no key begins with a digit.
+const fn dummy_letter(format: Format) -> &'static str {
     if format.is_ini() { "k" } else { "" }
 }
 
 pub(super) fn dummy_value(format: Format, at: usize) -> String {
-    format!("{}{}", letter(format), DUMMY + at)
+    format!("{}{}", dummy_letter(format), FIRST_DUMMY + at)
 }

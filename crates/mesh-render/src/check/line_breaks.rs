@@ -7,17 +7,18 @@
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::format::{Refusal, RenderContext};
+use super::format::{RejectedValue, RenderContext};
 use crate::managed::{ManagedError, guessed_settings, settings};
-use crate::template::{Inserted, Value, chomped};
+use crate::template::{InsertedValue, Value, chomped};
 
-/// How many values are shortened one by one, before all others are. Each time, the whole text is checked.
-const MAX_SINGLE: usize = 32;
+/// Each shortened value costs a check of the whole text, so after this many, all remaining values are
+/// shortened at once.
+const MAX_SHORTENED_ONE_BY_ONE: usize = 32;
 
 impl RenderContext<'_> {
     /// Returns the text to write, or the value that prevents it.
-    pub(crate) fn checked_text(&self, path: &str) -> Result<Result<Vec<u8>, Refusal>, ManagedError> {
-        let Some(first) = self.first_refusal(path)? else { return Ok(Ok(self.text())) };
+    pub(crate) fn checked_text(&self, path: &str) -> Result<Result<Vec<u8>, RejectedValue>, ManagedError> {
+        let Some(first) = self.first_rejected_value(path)? else { return Ok(Ok(self.text())) };
 
         let mut shortened = self.clone();
         let mut refusal = Some(first);
@@ -27,7 +28,7 @@ impl RenderContext<'_> {
             // Of several values in one setting, the first is blamed. If that has no line break to remove,
             // another may be the cause.
             let mut has_changed = false;
-            if rounds <= MAX_SINGLE {
+            if rounds <= MAX_SHORTENED_ONE_BY_ONE {
                 has_changed = shortened.chomp(at);
             }
             if !has_changed {
@@ -36,7 +37,7 @@ impl RenderContext<'_> {
             if !has_changed {
                 return Ok(Err((at, why)));
             }
-            refusal = shortened.first_refusal(path)?;
+            refusal = shortened.first_rejected_value(path)?;
         }
 
         // If the line breaks only add empty lines that mean nothing, the original is kept. Machines may
@@ -69,7 +70,7 @@ impl RenderContext<'_> {
         }
 
         let line = Value::bytes(line.to_vec());
-        *value = Inserted { meant: line.clone(), written: line, ..Inserted::default() };
+        *value = InsertedValue { intended: line.clone(), written: line, ..InsertedValue::default() };
         true
     }
 

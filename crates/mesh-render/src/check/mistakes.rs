@@ -1,5 +1,5 @@
-//! Finds the mistakes in a module with which machines would write files without an error, but not as they were
-//! meant: unknown fields, Jinja templates without `engine`, and Jinja variables without their prefix.
+//! Finds mistakes in a module that cause no error on a machine, but give the wrong file: unknown fields,
+//! Jinja templates without `engine`, and Jinja variables without their prefix.
 //!
 //! Only the operator's commands look for them. Machines go on writing what an earlier release has accepted.
 
@@ -88,10 +88,9 @@ impl HiddenValue {
 }
 
 impl ParsedTemplate {
-    /// `is_config` says whether the machine has a config value with a name.
-    pub fn hidden_values(&self, plan: &Plan, is_config: impl Fn(&str) -> bool) -> Vec<HiddenValue> {
+    pub fn hidden_values(&self, plan: &Plan, has_config_value: impl Fn(&str) -> bool) -> Vec<HiddenValue> {
         let kind_of = |name: &str| {
-            if is_config(name) {
+            if has_config_value(name) {
                 return Some(Kind::Config);
             }
             if plan.contents.secrets.iter().any(|secret| secret.name == name) {

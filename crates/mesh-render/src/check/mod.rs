@@ -1,9 +1,8 @@
 //! Checks a plan with its templates before any value is available: what they need, and whether they can be rendered
 //! at all.
 //!
-//! [`read`] parses the templates of a plan's files and items. [`prepare`] then finds the *meaning* of each
-//! placeholder, which says where its value comes from, and gathers the values that must be fetched
-//! from outside of the plan.
+//! [`read`] parses the templates of a plan's files and items. [`prepare`] then finds out where the value of
+//! each placeholder comes from, and gathers the values that must be fetched from outside of the plan.
 //!
 //! An error is *permanent* if waiting for values can't cure it: the plan or a template has to change. A
 //! module with such an error fails before any value is requested. Items are stored in a bucket, where secrets
@@ -28,7 +27,7 @@ use quartermaster_mesh_proto::registry::RegistryEntry;
 pub(crate) use resolve::ValueFault;
 pub use resolve::{CheckError, Meaning, NeededValue, binding, provision_of, secret_of};
 
-use self::resolve::{meaning, similar_name};
+use self::resolve::{resolve_placeholder, similar_name};
 use crate::archive::Templates;
 use crate::encoding::Encoding;
 use crate::template::jinja::JinjaTemplate;
@@ -66,7 +65,7 @@ pub struct Prepared {
     pub items: Vec<PreparedItem>,
     /// All values that are needed from elsewhere.
     pub wants: BTreeSet<NeededValue>,
-    /// Those of them that no template has a default for.
+    /// The subset of `wants` for which no template has a default.
     pub required: BTreeSet<NeededValue>,
 }
 
@@ -93,7 +92,7 @@ pub fn prepare(
     }
 
     for (file, source) in plan.contents.files.iter().zip(sources.files) {
-        let meanings = meanings(node, module, plan, &source, &mut prepared)?;
+        let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
         let sensitive =
             meanings.iter().any(|meaning| matches!(meaning.kind(), Kind::Secret | Kind::Consumers));
         if sensitive {
@@ -105,7 +104,7 @@ pub fn prepare(
     }
 
     for (item, source) in plan.contents.items.iter().zip(sources.items) {
-        let meanings = meanings(node, module, plan, &source, &mut prepared)?;
+        let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
         for (placeholder, meaning) in source.template.placeholders().zip(&meanings) {
             let what = match meaning.kind() {
                 Kind::Secret => {
@@ -119,7 +118,7 @@ pub fn prepare(
                 Kind::Collected => "a collection item cannot contain another collection",
                 _ => continue,
             };
-            return Err(source.fault(placeholder, what, similar_name(plan, placeholder)));
+            return Err(source.placeholder_error(placeholder, what, similar_name(plan, placeholder)));
         }
 
         let rendered = ContentSource::Template(source, meanings);
@@ -149,12 +148,12 @@ fn check_sensitive_file(file: &FilePlan, meanings: &[Meaning]) -> Result<(), Che
 
 /// Returns the permanent errors: those of all placeholders or, if there are none, the first error of the plan
 /// as a whole.
-pub fn faults(node: &str, module: &str, plan: &Plan, sources: ParsedTemplates) -> Vec<CheckError> {
+pub fn permanent_errors(node: &str, module: &str, plan: &Plan, sources: ParsedTemplates) -> Vec<CheckError> {
     let mut errors = Vec::new();
     for source in sources.files.iter().chain(&sources.items) {
         for placeholder in source.template.placeholders() {
-            if let Err(what) = meaning(module, node, plan, placeholder) {
-                errors.push(source.fault(placeholder, what, similar_name(plan, placeholder)));
+            if let Err(what) = resolve_placeholder(module, node, plan, placeholder) {
+                errors.push(source.placeholder_error(placeholder, what, similar_name(plan, placeholder)));
             }
         }
     }
@@ -182,7 +181,7 @@ impl ParsedTemplate {
     }
 
     /// The error for one of the template's placeholders. `near` is a similar name that exists.
-    fn fault(&self, found: &Placeholder, what: &str, near: Option<String>) -> CheckError {
+    fn placeholder_error(&self, found: &Placeholder, what: &str, near: Option<String>) -> CheckError {
         let Placeholder { line, kind, name, .. } = found.clone();
         let template = self.jinja.as_ref().and_then(|jinja| jinja.template_of(found)).unwrap_or(&self.name);
         CheckError::Placeholder { template: template.to_owned(), line, kind, name, what: what.into(), near }
@@ -190,7 +189,7 @@ impl ParsedTemplate {
 }
 
 /// Resolves the placeholders of a template, adds the values that they need to `prepared`, and checks the template's format.
-fn meanings(
+fn resolve_placeholders(
     node: &str,
     module: &str,
     plan: &Plan,
@@ -199,8 +198,8 @@ fn meanings(
 ) -> Result<Vec<Meaning>, CheckError> {
     let mut found = Vec::new();
     for placeholder in source.template.placeholders() {
-        let meaning = meaning(module, node, plan, placeholder)
-            .map_err(|what| source.fault(placeholder, what, similar_name(plan, placeholder)))?;
+        let meaning = resolve_placeholder(module, node, plan, placeholder)
+            .map_err(|what| source.placeholder_error(placeholder, what, similar_name(plan, placeholder)))?;
         if let Meaning::Needed(want) | Meaning::Bound(want, _) = &meaning {
             prepared.wants.insert(want.clone());
             if !placeholder.is_optional {
@@ -225,7 +224,7 @@ pub struct ParsedTemplate {
     pub format: Option<Format>,
     /// Set if the text is merged into a file that others write too.
     managed: Option<Managed>,
-    /// The path of its file, or nothing for an item.
+    /// Empty for an item.
     path: String,
 }
 
@@ -316,8 +315,8 @@ pub fn needs(
     found.into_iter().map(need).collect()
 }
 
-/// Returns who supplies a value: for a bound value its provider, otherwise whom the registry, the mesh's
-/// table of sources, names for this kind of placeholder.
+/// Returns who supplies a value: the provider for a bound value, and otherwise the owner that the registry
+/// names for this kind.
 fn owner(kind: &str, name: &str, plan: &Plan, registry: &BTreeMap<Kind, RegistryEntry>) -> Option<String> {
     let kind = Kind::from_name(kind)?;
     if kind == Kind::Bound {

@@ -13,9 +13,9 @@ use crate::template::near_misses;
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
 pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, digest: Digest) -> Plan {
-    let mut placed = file.placement.clone();
+    let mut merged_placement = file.placement.clone();
     for (kind, values) in placement {
-        placed.entry(*kind).or_default().extend(values.clone());
+        merged_placement.entry(*kind).or_default().extend(values.clone());
     }
 
     // Machines take a plan without `merge` for one that replaces top-level keys, so new plans state it.
@@ -29,7 +29,7 @@ pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, 
     }
 
     let templates = TemplatesPlan { reference, digest };
-    Plan { templates, placement: placed, contents }
+    Plan { templates, placement: merged_placement, contents }
 }
 
 /// A warning for each managed YAML file of a module that doesn't state `merge`, whose default differs between
@@ -57,7 +57,7 @@ pub fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
     for source in sources.files.iter().chain(&sources.items) {
         let bytes = templates.get(&source.name).map_or(&[][..], |bytes| bytes);
         let mut found = near_misses(bytes, &source.template, source.jinja.is_some());
-        found.extend(source.unfiltered_secrets());
+        found.extend(source.unfiltered_secret_warnings());
 
         warnings.extend(found.iter().map(|what| format!("template `{}`, {what}", source.name)));
     }
@@ -107,7 +107,9 @@ pub fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates)
 
     match super::read(&plan.contents, templates) {
         Ok(sources) => {
-            faults.extend(super::faults(node, module, plan, sources).into_iter().map(PlanFault::Check));
+            faults.extend(
+                super::permanent_errors(node, module, plan, sources).into_iter().map(PlanFault::Check),
+            );
         }
         Err(error) => faults.push(PlanFault::Check(error)),
     }
@@ -131,7 +133,7 @@ pub fn assignment_faults(
 }
 
 /// Checks the provisions of a directory of modules: the services that each requests from another, its
-/// provider. That one must exist and offer the service. Returns modules with their errors.
+/// provider. The provider must exist and offer the service. Returns modules with their errors.
 pub fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, FieldError)> {
     let mut faults = Vec::new();
     for (name, file) in modules {

@@ -136,7 +136,7 @@ impl Meaning {
 }
 
 /// Resolves a placeholder. The error says what is wrong with it.
-pub(super) fn meaning(
+pub(super) fn resolve_placeholder(
     module: &str,
     node: &str,
     plan: &Plan,

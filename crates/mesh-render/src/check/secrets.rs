@@ -4,22 +4,19 @@
 //! with the secrets. Putting the secrets into the settings of the first must give those of the second. Otherwise
 //! the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain `ini`, whose module
 //! names no dialect, is checked in every dialect that can read it.
-//!
-//! A secret is `written` with the escapes of its filter and the quotes `around` it; `meant` is what the
-//! program should read.
 
 use std::collections::BTreeMap;
 
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::format::{RenderContext, dummy_value, restored};
+use super::format::{RenderContext, dummy_value, replace_dummy_values};
 use crate::encoding::lossless;
 use crate::managed::{Setting, guessed_settings, settings};
-use crate::template::{Inserted, ValueFilter};
+use crate::template::{InsertedValue, ValueFilter};
 
-/// What to write so that any value arrives. Filters keep a final line break, so a value that has one needs
-/// `chomp` first.
+/// Advice on a filter with which any value is read unchanged. Filters keep a final line break, so a value
+/// that has one needs `chomp` first.
 pub(super) fn suggested_filter(format: Format, is_jinja: bool, has_line_break: bool) -> String {
     let enable = if is_jinja { "" } else { " and \"filters\":true" };
     let chomp = if has_line_break { "chomp|" } else { "" };
@@ -44,15 +41,14 @@ pub(super) fn suggested_filter(format: Format, is_jinja: bool, has_line_break: b
 
 /// How a secret comes out when its file is parsed in one format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reading {
+enum SecretReading {
     Same,
     Changed,
     /// The quotes of its filter mean nothing to this reader, and become a part of the value.
     Quoted,
 }
 
-/// The index of the first secret that would be read as something else.
-pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<usize> {
+pub(super) fn first_misread_secret(context: &RenderContext<'_>, path: &str) -> Option<usize> {
     // With the filter `raw`, the author says that the secret is meant as syntax.
     let is_secret = |at: usize| {
         context
@@ -60,7 +56,7 @@ pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<u
             .get(at)
             .is_some_and(|(value, kind)| *kind == Kind::Secret && value.filter != Some(ValueFilter::Raw))
     };
-    let secrets: BTreeMap<usize, &Inserted> = context
+    let secrets: BTreeMap<usize, &InsertedValue> = context
         .values
         .iter()
         .enumerate()
@@ -79,19 +75,20 @@ pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<u
     let expected = read(&context.with_dummy_values(is_secret));
     let found = read(&context.text());
 
-    let mut readings: BTreeMap<usize, Vec<(Format, Reading)>> = BTreeMap::new();
+    let mut readings: BTreeMap<usize, Vec<(Format, SecretReading)>> = BTreeMap::new();
     for (format, expected) in &expected {
-        let mut note = |at: usize, reading| readings.entry(at).or_default().push((*format, reading));
+        let mut record_reading =
+            |at: usize, reading| readings.entry(at).or_default().push((*format, reading));
         if let Some((_, found)) = found.iter().find(|(other, _)| other == format) {
-            compare(*format, expected, found, &secrets, &mut note);
+            compare(*format, expected, found, &secrets, &mut record_reading);
             continue;
         }
 
         // This dialect can read the text with dummy values, but not with the secrets.
-        let is_php = *format == Format::Php && points_to_php(path, expected);
+        let is_php = *format == Format::Php && looks_like_php_file(path, expected);
         for (at, secret) in &secrets {
             if breaks_dialect(secret, *format, is_php) {
-                note(*at, Reading::Changed);
+                record_reading(*at, SecretReading::Changed);
             }
         }
     }
@@ -102,14 +99,14 @@ pub(super) fn first_changed(context: &RenderContext<'_>, path: &str) -> Option<u
     })
 }
 
-fn points_to_php(path: &str, settings: &[Setting]) -> bool {
+fn looks_like_php_file(path: &str, settings: &[Setting]) -> bool {
     // The file probably belongs to PHP if its path says so, or if it has the section `[PHP]` of php.ini.
     path.contains("php")
         || settings.iter().any(|setting| setting.path.first().is_some_and(|name| name == "PHP"))
 }
 
 /// Whether a secret has characters that explain why a dialect of INI can't read the text.
-fn breaks_dialect(secret: &Inserted, format: Format, is_php: bool) -> bool {
+fn breaks_dialect(secret: &InsertedValue, format: Format, is_php: bool) -> bool {
     let has = |marks: &[u8]| secret.written.as_bytes().iter().any(|byte| marks.contains(byte));
 
     // PHP can't read many ordinary values, such as base64. That only counts if something points to PHP.
@@ -120,22 +117,22 @@ fn breaks_dialect(secret: &Inserted, format: Format, is_php: bool) -> bool {
 }
 
 /// Whether one of the formats changes a secret with this filter, or none of them reads it correctly.
-fn is_misread(filter: Option<ValueFilter>, readings: &[(Format, Reading)]) -> bool {
+fn is_misread(filter: Option<ValueFilter>, readings: &[(Format, SecretReading)]) -> bool {
     // A filter says which dialect is meant, so the others don't count.
     let named =
         readings.iter().map(|(format, _)| *format).find(|format| filter == Some(ValueFilter::Quote(*format)));
-    let has = |wanted: Reading| {
+    let has = |wanted: SecretReading| {
         readings
             .iter()
             .any(|(format, reading)| *reading == wanted && named.is_none_or(|named| named == *format))
     };
 
-    has(Reading::Changed) || !has(Reading::Same)
+    has(SecretReading::Changed) || !has(SecretReading::Same)
 }
 
 /// True if a quoted text between these could be a string of JSON or an argument, and isn't a part of
 /// something like a URL.
-fn is_own_word(before: &str, after: &str) -> bool {
+fn is_separate_word(before: &str, after: &str) -> bool {
     let starts_word = before.is_empty()
         || before.ends_with([' ', '\n', '=', '(', '[', '{', ','])
         || before.ends_with("\":");
@@ -144,14 +141,14 @@ fn is_own_word(before: &str, after: &str) -> bool {
 }
 
 /// The dummy value for the secret with this index, in the quotes of its filter.
-fn quoted_dummy_value(format: Format, at: usize, secret: &Inserted) -> String {
-    let [open, close] = &secret.around;
+fn quoted_dummy_value(format: Format, at: usize, secret: &InsertedValue) -> String {
+    let [open, close] = &secret.delimiters;
     format!("{open}{}{close}", dummy_value(format, at))
 }
 
-/// Whether the quotes of a secret inside of a longer value are for a second reader, such as the shell that
-/// runs a command.
-fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) -> bool {
+/// A secret inside of a longer value may be quoted for a second reader, such as the shell that runs a
+/// command.
+fn is_quoted_for_second_reader(format: Format, setting: &Setting, at: usize, secret: &InsertedValue) -> bool {
     let quoted = quoted_dummy_value(format, at, secret);
     if quoted == dummy_value(format, at) {
         return false;
@@ -160,7 +157,7 @@ fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) ->
 
     match secret.filter {
         Some(ValueFilter::Quote(Format::Env)) => true,
-        Some(_) => is_own_word(before, after),
+        Some(_) => is_separate_word(before, after),
         None => false,
     }
 }
@@ -169,11 +166,11 @@ fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) ->
 fn secrets_in<'s>(
     format: Format,
     text: &str,
-    secrets: &BTreeMap<usize, &'s Inserted>,
-) -> Vec<(usize, &'s Inserted)> {
+    secrets: &BTreeMap<usize, &'s InsertedValue>,
+) -> Vec<(usize, &'s InsertedValue)> {
     let mut found = Vec::new();
     // Only the search for dummy values is needed here, not the restored text.
-    restored(format, text, |at| {
+    replace_dummy_values(format, text, |at| {
         let secret = *secrets.get(&at)?;
         found.push((at, secret));
         Some(String::new())
@@ -183,12 +180,12 @@ fn secrets_in<'s>(
 
 /// The value of a setting without the quotes that filters put around its dummy values. Returns `None` if the
 /// program would take such quotes for a part of the value.
-fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &Inserted)]) -> Option<String> {
+fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &InsertedValue)]) -> Option<String> {
     let mut text = setting.value.clone();
     for (at, secret) in secrets.iter().filter(|(_, secret)| secret.filter.is_some()) {
         let quoted = quoted_dummy_value(format, *at, secret);
-        let has_quotes = !secret.around.concat().is_empty() && text.contains(&quoted);
-        if has_quotes && !is_nested(format, setting, *at, secret) {
+        let has_quotes = !secret.delimiters.concat().is_empty() && text.contains(&quoted);
+        if has_quotes && !is_quoted_for_second_reader(format, setting, *at, secret) {
             return None;
         }
         text = text.replace(&quoted, &dummy_value(format, *at));
@@ -201,12 +198,12 @@ fn compare(
     format: Format,
     expected: &[Setting],
     found: &[Setting],
-    secrets: &BTreeMap<usize, &Inserted>,
-    note: &mut impl FnMut(usize, Reading),
+    secrets: &BTreeMap<usize, &InsertedValue>,
+    record_reading: &mut impl FnMut(usize, SecretReading),
 ) {
     let found: BTreeMap<&[String], &Setting> =
         found.iter().map(|setting| (setting.path.as_slice(), setting)).collect();
-    let meant = |at: usize| Some(lossless(secrets.get(&at)?.meant.as_bytes()));
+    let intended = |at: usize| Some(lossless(secrets.get(&at)?.intended.as_bytes()));
 
     for setting in expected {
         let contained = secrets_in(format, &setting.value, secrets);
@@ -214,23 +211,28 @@ fn compare(
 
         // The format has left the filter's quotes in the value, and there is no other text that they could be
         // meant for.
-        let is_whole = setting.value == dummy_value(format, first);
-        if !is_whole && setting.value == quoted_dummy_value(format, first, first_secret) {
-            note(first, Reading::Quoted);
+        let is_entire_value = setting.value == dummy_value(format, first);
+        if !is_entire_value && setting.value == quoted_dummy_value(format, first, first_secret) {
+            record_reading(first, SecretReading::Quoted);
             continue;
         }
         let Some(text) = without_quotes(format, setting, &contained) else {
-            note(first, Reading::Quoted);
+            record_reading(first, SecretReading::Quoted);
             continue;
         };
 
         // This is the setting as the program should read it.
-        let text = restored(format, &text, |at| {
+        let text = replace_dummy_values(format, &text, |at| {
             let secret = secrets.get(&at)?;
-            let value = if is_nested(format, setting, at, secret) { &secret.written } else { &secret.meant };
+            let value = if is_quoted_for_second_reader(format, setting, at, secret) {
+                &secret.written
+            } else {
+                &secret.intended
+            };
             Some(lossless(value.as_bytes()))
         });
-        let path: Vec<String> = setting.path.iter().map(|part| restored(format, part, meant)).collect();
+        let path: Vec<String> =
+            setting.path.iter().map(|part| replace_dummy_values(format, part, intended)).collect();
 
         let is_same = match found.get(path.as_slice()) {
             // The secret was read as a number or the like. In JSON and TOML, text needs quotes, so the
@@ -240,18 +242,18 @@ fn compare(
             Some(found) => {
                 let is_yaml_block =
                     format == Format::Yaml && setting.value.trim_end() == dummy_value(format, first);
-                found.value == text || (is_yaml_block && Some(&found.value) == meant(first).as_ref())
+                found.value == text || (is_yaml_block && Some(&found.value) == intended(first).as_ref())
             }
             // Only leaves are listed, so the secret has become a list or an object. That is accepted if it is
             // the whole value. In YAML it must also be JSON, since a text such as `a: b` becomes a map too.
             None => {
-                is_whole
+                is_entire_value
                     && (format != Format::Yaml
                         || serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok())
             }
         };
         for (at, _) in contained {
-            note(at, if is_same { Reading::Same } else { Reading::Changed });
+            record_reading(at, if is_same { SecretReading::Same } else { SecretReading::Changed });
         }
     }
 }

@@ -44,7 +44,9 @@ pub(crate) fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> 
         let lower = line.to_ascii_lowercase();
         for kind in Kind::ALL.map(Kind::name) {
             let mut places = lower.match_indices(kind).filter_map(|(at, _)| line.split_at_checked(at));
-            if let Some(help) = places.find_map(|(before, rest)| miss(kind, before, rest, is_jinja)) {
+            if let Some(help) =
+                places.find_map(|(before, rest)| advice_for_near_miss(kind, before, rest, is_jinja))
+            {
                 found.push((
                     number,
                     format!(
@@ -75,7 +77,7 @@ fn misleading_name(placeholder: &Placeholder) -> Option<&'static str> {
 
 /// Advice for a line that has the name of a kind, in any case, if that was probably meant as a placeholder.
 /// `before` is the line up to that word, and `rest` begins with it.
-fn miss(kind: &str, before: &str, rest: &str, is_jinja: bool) -> Option<String> {
+fn advice_for_near_miss(kind: &str, before: &str, rest: &str, is_jinja: bool) -> Option<String> {
     let (word, after) = rest.split_at_checked(kind.len())?;
     let opening = before.trim_end_matches(' ');
     let after = after.trim_start_matches(' ');

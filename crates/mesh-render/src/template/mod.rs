@@ -134,22 +134,21 @@ impl Template {
 /// A value at one place of a text. Both of its forms are kept, for the check that the program which parses
 /// the rendered file gets what was meant.
 #[derive(Debug, Clone, Default)]
-pub struct Inserted {
-    /// What the program should read.
-    pub meant: Value,
+pub struct InsertedValue {
+    /// The text that the program should get when it parses the file.
+    pub intended: Value,
     /// What stands in the file, with quotes and escapes.
     pub written: Value,
-    /// The filter that made one from the other.
+    /// The filter that turned `intended` into `written`.
     pub filter: Option<ValueFilter>,
-    /// The quotes that this filter adds. The check puts them around the harmless word that it inserts in
-    /// place of the value, for comparison.
-    pub around: [String; 2],
+    /// The quotes that this filter adds. The check puts them around the dummy value that it compares with.
+    pub delimiters: [String; 2],
 }
 
-impl Inserted {
+impl InsertedValue {
     /// Applies the filters from left to right.
     pub fn new(value: Value, filters: &[ValueFilter]) -> Result<Self, FilterError> {
-        let mut inserted = Self { meant: value.clone(), written: value, ..Self::default() };
+        let mut inserted = Self { intended: value.clone(), written: value, ..Self::default() };
         for filter in filters {
             let written =
                 Value::bytes(filter.apply(inserted.written.as_bytes(), inserted.written.is_json())?);
@@ -159,13 +158,13 @@ impl Inserted {
                 ValueFilter::Chomp if written.as_bytes() == inserted.written.as_bytes() => inserted,
                 // The program should read the result of these filters, while it undoes the quoting of others.
                 ValueFilter::Chomp | ValueFilter::Base64 | ValueFilter::Urlencode => {
-                    Self { meant: written.clone(), written, ..Self::default() }
+                    Self { intended: written.clone(), written, ..Self::default() }
                 }
                 _ => Self {
-                    meant: inserted.written,
+                    intended: inserted.written,
                     written,
                     filter: Some(*filter),
-                    around: filter.quotes().map(str::to_owned),
+                    delimiters: filter.quotes().map(str::to_owned),
                 },
             };
         }

@@ -9,7 +9,7 @@ impl Template {
     ) -> Result<Vec<u8>, (&Placeholder, FilterError)> {
         let inserted = self
             .placeholders()
-            .map(|found| Inserted::new(value(found), &found.filters).map_err(|error| (found, error)));
+            .map(|found| InsertedValue::new(value(found), &found.filters).map_err(|error| (found, error)));
         Ok(self.join(inserted.collect::<Result<Vec<_>, _>>()?.iter().map(|one| one.written.as_bytes())))
     }
 }

@@ -6,7 +6,7 @@ use std::cell::Cell;
 use minijinja::value::DynObject;
 use minijinja::{Error, ErrorKind};
 
-use super::refuse;
+use super::template_error;
 
 /// The bytes that an item of a list or map counts for.
 pub(super) const ITEM_SIZE: usize = 24;
@@ -39,7 +39,7 @@ impl Budget {
     pub(crate) fn count_created(&mut self, bytes: usize) -> Result<(), Error> {
         self.created = self.created.saturating_add(bytes);
         if self.created > MAX_CREATED {
-            return Err(refuse("the template creates more than 128 MiB of text and lists"));
+            return Err(template_error("the template creates more than 128 MiB of text and lists"));
         }
         Ok(())
     }
@@ -50,7 +50,9 @@ pub(super) fn count_visits(count: usize) -> Result<(), Error> {
     let visits = VISITS.get().saturating_add(count);
     VISITS.set(visits);
     if visits > MAX_VISITS {
-        return Err(refuse("the template processes more than 200,000,000 items of lists and mappings"));
+        return Err(template_error(
+            "the template processes more than 200,000,000 items of lists and mappings",
+        ));
     }
     Ok(())
 }
@@ -62,7 +64,9 @@ pub(super) fn visits() -> usize {
 
 pub(super) fn check_depth(levels: usize) -> Result<(), Error> {
     if levels > MAX_DEPTH {
-        return Err(refuse("a value is nested too deeply: it has more than 150 levels, or contains itself"));
+        return Err(template_error(
+            "a value is nested too deeply: it has more than 150 levels, or contains itself",
+        ));
     }
     Ok(())
 }
@@ -70,7 +74,7 @@ pub(super) fn check_depth(levels: usize) -> Result<(), Error> {
 /// Refuses the size of a value with all that it contains, before it is allocated.
 pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
     if bytes > MAX_SIZE {
-        return Err(refuse("a value, including its nested values, is larger than 64 MiB"));
+        return Err(template_error("a value, including its nested values, is larger than 64 MiB"));
     }
     Ok(())
 }
@@ -78,7 +82,7 @@ pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
 /// The filter `map` can apply itself, and then recurses once for each argument.
 pub(super) fn check_map_arguments(count: usize) -> Result<(), Error> {
     if count > MAX_MAP_ARGUMENTS {
-        return Err(refuse("`map` has more than 100 arguments"));
+        return Err(template_error("`map` has more than 100 arguments"));
     }
     Ok(())
 }
@@ -90,7 +94,7 @@ pub(super) fn is_library_type(object: &DynObject, name: &str) -> bool {
 }
 
 /// The text of an error of a run. The library's details are left out, because they may quote a value.
-pub(super) fn reason(error: &Error) -> String {
+pub(super) fn error_text(error: &Error) -> String {
     /// The details that name one of the library's limits, and have no value.
     const LIMITS: [&str; 4] = [
         "recursion limit exceeded",
@@ -101,7 +105,7 @@ pub(super) fn reason(error: &Error) -> String {
 
     let detail = error.detail().unwrap_or_default();
     match error.kind() {
-        // `refuse` gives our own errors this kind, and their texts have no values.
+        // `template_error` gives our own errors this kind, and their texts have no values.
         ErrorKind::WriteFailure => detail.to_owned(),
         ErrorKind::OutOfFuel => "the template needs more than 1,000,000 steps or 64 MB".to_owned(),
         kind if LIMITS.contains(&detail) => format!("{kind}: {detail}"),

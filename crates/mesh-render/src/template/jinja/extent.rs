@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use super::budget::{ITEM_SIZE, check_depth, check_size, count_visits, is_library_type};
 use super::lazy::LazySequence;
 use super::namespace::Namespace;
-use super::{ansible, earlier, refuse};
+use super::{ansible, earlier, template_error};
 
 /// What each level adds to an item, because it is indented when it is printed.
 const LEVEL_SIZE: usize = 4;
@@ -150,7 +150,7 @@ impl KeptLoops {
             return Ok(());
         }
         if self.0.len() >= MAX_LOOPS {
-            return Err(refuse(
+            return Err(template_error(
                 "`loop` is stored in another value more than 1,000,000 times: store its \
                 attributes instead",
             ));
@@ -169,8 +169,9 @@ impl Drop for KeptLoops {
 
 /// Fails if the value is too large, is nested too deeply or contains itself, as far as its records show.
 pub(super) fn measure(value: &Value) -> Result<Extent, Error> {
-    // A record is too large after parts were removed or replaced, so it is no reason to refuse a value.
-    by_records(value).or_else(|_| measure_again(value)).or_else(|_| walk(value))
+    // A recorded extent overstates a value whose parts were removed or replaced, so it is no reason to refuse
+    // the value.
+    by_records(value).or_else(|_| measure_again(value)).or_else(|_| measure_by_walking(value))
 }
 
 /// Renews the record of a value from those of its parts.
@@ -182,12 +183,12 @@ pub(super) fn measure_again(value: &Value) -> Result<Extent, Error> {
 }
 
 fn by_records(value: &Value) -> Result<Extent, Error> {
-    Method::Records.visit(value, 0, 0)?.checked()
+    MeasureMethod::Records.visit(value, 0, 0)?.checked()
 }
 
 /// Like [`measure`], but goes through all that the value has now, and renews its records.
-pub(super) fn walk(value: &Value) -> Result<Extent, Error> {
-    Method::Walk.visit(value, 0, 0)?.checked()
+pub(super) fn measure_by_walking(value: &Value) -> Result<Extent, Error> {
+    MeasureMethod::Walk.visit(value, 0, 0)?.checked()
 }
 
 /// `loop.changed` keeps its arguments in the loop, so loops can contain each other, and would never be freed.
@@ -236,8 +237,7 @@ pub(super) fn is_contained(value: &Value) -> bool {
     value.as_object().and_then(own_record).is_some_and(|field| field.is_contained.load(Ordering::Relaxed))
 }
 
-/// Ends the records of all values that have a namespace in them.
-pub(super) fn forget_namespaces() {
+pub(super) fn invalidate_extents_with_namespaces() {
     GENERATION.set(GENERATION.get() + 1);
 }
 
@@ -248,12 +248,12 @@ fn own_record(object: &DynObject) -> Option<&RecordedExtent> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Method {
+enum MeasureMethod {
     Records,
     Walk,
 }
 
-impl Method {
+impl MeasureMethod {
     /// `level` is that of the value within the measured one, and `size_before` the size of what precedes it.
     fn visit(self, value: &Value, level: usize, size_before: usize) -> Result<Extent, Error> {
         check_depth(level)?;
@@ -324,7 +324,8 @@ mod tests {
         let run = std::thread::spawn(move || {
             let _cleaner = LoopCleaner;
             let mut environment = Environment::new();
-            environment.add_filter("walked", |value: &Value| walk(value).map(|_| value.clone()));
+            environment
+                .add_filter("walked", |value: &Value| measure_by_walking(value).map(|_| value.clone()));
             environment
                 .render_str("{% for x in [item] %}{{ loop.changed(loop | walked) }}{% endfor %}", context)
         });

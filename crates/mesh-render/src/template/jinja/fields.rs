@@ -8,8 +8,8 @@ use minijinja::value::ValueKind;
 use minijinja::{Error, Value};
 
 use super::budget::check_size;
-use super::extent::walk;
-use super::refuse;
+use super::extent::measure_by_walking;
+use super::template_error;
 
 /// Each matches an escaped delimiter, or a field. The group of a field has its width and precision.
 const PRINTF_FIELD: &str = r"%%|%(?:\([^)]*\))?([-+#0-9 .]*)";
@@ -20,11 +20,11 @@ pub(super) fn check_fields(style: FormatStyle, pattern: &str, args: &[Value]) ->
     static PRINTF: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(PRINTF_FIELD).ok());
     static STR_FORMAT: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(STR_FORMAT_FIELD).ok());
 
-    let unreadable = || refuse("the fields of the format string cannot be parsed");
+    let unreadable = || template_error("the fields of the format string cannot be parsed");
     let field = if style == FormatStyle::Printf { &PRINTF } else { &STR_FORMAT };
     let field = field.as_ref().ok_or_else(unreadable)?;
 
-    walk(&args.iter().cloned().collect::<Value>())?;
+    measure_by_walking(&args.iter().cloned().collect::<Value>())?;
     let is_named = style == FormatStyle::Printf && pattern.contains("%(");
     let largest = largest_value(args, is_named)?;
 
@@ -32,7 +32,8 @@ pub(super) fn check_fields(style: FormatStyle, pattern: &str, args: &[Value]) ->
     for found in field.captures_iter(pattern) {
         let Some(layout) = found.map_err(|_| unreadable())?.get(1) else { continue };
         size = size.saturating_add(largest).saturating_add(sum_of_numbers(layout.as_str()));
-        check_size(size).map_err(|_| refuse("the fields of a format string are larger than 64 MiB"))?;
+        check_size(size)
+            .map_err(|_| template_error("the fields of a format string are larger than 64 MiB"))?;
     }
     Ok(())
 }
@@ -48,7 +49,7 @@ fn largest_value(args: &[Value], is_named: bool) -> Result<usize, Error> {
 
     let mut largest = 0;
     for value in &values {
-        largest = largest.max(walk(value)?.size);
+        largest = largest.max(measure_by_walking(value)?.size);
     }
     Ok(largest)
 }

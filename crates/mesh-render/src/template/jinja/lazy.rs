@@ -46,8 +46,7 @@ pub(super) fn range(start: isize, end: Option<isize>, step: Option<isize>) -> Re
     Ok(numbers)
 }
 
-/// The number of lists that an operand of `+` stands for.
-pub(super) fn summands(operand: &Value) -> usize {
+pub(super) fn summand_count(operand: &Value) -> usize {
     match operand.downcast_object_ref::<LazySequence>().map(|kept| &kept.source) {
         Some(SequenceSource::Sum(count)) => *count,
         // The sum must be copied, because its extent wouldn't follow the changes of a namespace.

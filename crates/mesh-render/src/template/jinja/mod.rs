@@ -29,8 +29,8 @@ use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use parking_lot::Mutex;
 use quartermaster_mesh_proto::Kind;
 
-use self::budget::{Budget, count_visits, reason};
-use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
+use self::budget::{Budget, count_visits, error_text};
+use super::{InsertedValue, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
 
 // limit: a Jinja template: {bytes} of output
 // limit: a Jinja template with Ansible's rules: {bytes} for a string or a captured block
@@ -51,8 +51,7 @@ pub struct JinjaError {
     what: String,
     /// The template with that line, which may be an included one.
     pub template: Option<String>,
-    /// The index of the reference whose value is missing.
-    missing: Option<usize>,
+    missing_reference: Option<usize>,
 }
 
 #[derive(Debug, Clone)]
@@ -61,8 +60,7 @@ pub struct JinjaTemplate {
     references: Vec<Placeholder>,
     /// The strings in its expressions. They are text of the template, not values.
     literals: Arc<BTreeSet<String>>,
-    /// The secrets that are printed without a filter.
-    pub unfiltered: Vec<Placeholder>,
+    pub unfiltered_secrets: Vec<Placeholder>,
 }
 
 /// A variable without a kind, which only `default` or `is defined` keeps from being an error.
@@ -80,18 +78,15 @@ enum Code {
     Earlier(Arc<str>),
 }
 
-/// What happens during one run.
+/// The state of one run of a template.
 #[derive(Default)]
 struct JinjaRun {
-    /// Write marks instead of the outputs.
-    has_marks: bool,
-    /// Fail at the output with this index.
-    stop_at: Option<usize>,
+    prints_marks: bool,
+    fail_at_output: Option<usize>,
     literals: Arc<BTreeSet<String>>,
-    /// Each as it is `written`, with quotes and escapes, and as it is `meant` to be read.
-    outputs: Vec<Inserted>,
-    /// What each result of a filter was made from.
-    filtered: BTreeMap<String, Inserted>,
+    outputs: Vec<InsertedValue>,
+    /// The input of each filter call, by its result.
+    filter_inputs: BTreeMap<String, InsertedValue>,
     /// The secrets, and what filters made of them.
     secrets: BTreeSet<Vec<u8>>,
     budget: Budget,
@@ -101,26 +96,26 @@ struct JinjaRun {
 /// A template after a run.
 pub struct Rendered {
     pub template: Template,
-    /// Each with whether it has a secret.
-    pub outputs: Vec<(Inserted, bool)>,
+    /// The flag says whether the output contains a secret.
+    pub outputs: Vec<(InsertedValue, bool)>,
 }
 
 /// An error whose text is shown, so it must not contain a value.
-fn refuse(what: impl Into<std::borrow::Cow<'static, str>>) -> Error {
+fn template_error(what: impl Into<std::borrow::Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::WriteFailure, what)
 }
 
 /// Refuses a text that a filter could turn into a result of many times the limit.
 fn check_text(text: &[u8]) -> Result<(), Error> {
     if text.len() > MAX_OUTPUT {
-        return Err(refuse("a string is larger than 8 MiB"));
+        return Err(template_error("a string is larger than 8 MiB"));
     }
     Ok(())
 }
 
 impl JinjaError {
     fn new(line: usize, what: impl Into<String>) -> Self {
-        Self { line, what: what.into(), template: None, missing: None }
+        Self { line, what: what.into(), template: None, missing_reference: None }
     }
 }
 
@@ -145,7 +140,7 @@ impl JinjaTemplate {
     pub(crate) fn template_of(&self, found: &Placeholder) -> Option<&str> {
         let Code::Ansible(program) = &self.code else { return None };
         let at = self.references.iter().position(|reference| reference == found)?;
-        program.referrers.get(at).map(String::as_str)
+        program.reference_templates.get(at).map(String::as_str)
     }
 
     /// The first value that a run needs and doesn't have.
@@ -155,7 +150,7 @@ impl JinjaTemplate {
         }
 
         let error = self.render(values).err()?;
-        self.references.get(error.missing?)
+        self.references.get(error.missing_reference?)
     }
 
     /// The values that the template refers to, as placeholders.
@@ -171,7 +166,7 @@ impl JinjaTemplate {
 
     /// Runs it again, and splits `content`, the result of `render`, into its text and its outputs.
     pub fn split(&self, values: &[Value], content: &[u8]) -> Result<Rendered, JinjaError> {
-        let (marked, run) = self.run(values, JinjaRun { has_marks: true, ..JinjaRun::default() })?;
+        let (marked, run) = self.run(values, JinjaRun { prints_marks: true, ..JinjaRun::default() })?;
 
         let mut parts = Vec::new();
         let mut outputs = Vec::new();
@@ -193,7 +188,7 @@ impl JinjaTemplate {
                 .references
                 .iter()
                 .zip(values)
-                .find(|(_, value)| value.as_bytes() == output.meant.as_bytes());
+                .find(|(_, value)| value.as_bytes() == output.intended.as_bytes());
             let (kind, name) = source.map_or(("an", "expression"), |(found, _)| (&found.kind, &found.name));
             // `line` holds the output's index for now. Finding the line takes another run, so `line_of` only
             // does that when a message needs it.
@@ -205,7 +200,7 @@ impl JinjaTemplate {
                 is_optional: false,
             };
             parts.push(TemplatePart::Placeholder(found));
-            outputs.push((output.clone(), run.has_secret(output.meant.as_bytes())));
+            outputs.push((output.clone(), run.has_secret(output.intended.as_bytes())));
         }
 
         let template = Template { parts };
@@ -221,8 +216,8 @@ impl JinjaTemplate {
     /// The line of the output with this index.
     pub(crate) fn line_of(&self, values: &[Value], index: usize) -> usize {
         // Only errors have a line, so the run is made to fail at that output.
-        let stopped =
-            self.run(values, JinjaRun { has_marks: true, stop_at: Some(index), ..JinjaRun::default() });
+        let stopped = self
+            .run(values, JinjaRun { prints_marks: true, fail_at_output: Some(index), ..JinjaRun::default() });
         stopped.err().map_or(1, |error| error.line)
     }
 
@@ -249,7 +244,7 @@ impl JinjaTemplate {
         }?;
 
         // The look-up of a key can't fail, so it may have hidden that the visits were used up.
-        count_visits(0).map_err(|error| JinjaError::new(1, reason(&error)))?;
+        count_visits(0).map_err(|error| JinjaError::new(1, error_text(&error)))?;
         if text.len() > MAX_OUTPUT {
             return Err(JinjaError::new(1, format!("the output is larger than {} MiB", MAX_OUTPUT >> 20)));
         }
@@ -263,49 +258,51 @@ impl JinjaTemplate {
 impl JinjaRun {
     /// What to write for an output: its text, or its mark.
     fn output(&mut self, value: &Value) -> Result<String, Error> {
-        let text = std::str::from_utf8(value.as_bytes()).map_err(|_| refuse(NOT_TEXT))?;
+        let text = std::str::from_utf8(value.as_bytes()).map_err(|_| template_error(NOT_TEXT))?;
         let is_template_text =
             (text.is_empty() || self.literals.contains(text)) && !self.secrets.contains(value.as_bytes());
         // Text with marks comes from a macro or a block, whose outputs are recorded already.
-        if !self.has_marks || is_template_text || text.contains(MARKS) {
+        if !self.prints_marks || is_template_text || text.contains(MARKS) {
             return Ok(text.to_owned());
         }
 
         let index = self.outputs.len();
-        if self.stop_at == Some(index) {
-            return Err(refuse("rendering was canceled"));
+        if self.fail_at_output == Some(index) {
+            return Err(template_error("rendering was canceled"));
         }
 
         self.budget.count_created(text.len())?;
-        let plain = || Inserted { meant: value.clone(), written: value.clone(), ..Inserted::default() };
-        self.outputs.push(self.filtered.get(text).cloned().unwrap_or_else(plain));
+        let plain =
+            || InsertedValue { intended: value.clone(), written: value.clone(), ..InsertedValue::default() };
+        self.outputs.push(self.filter_inputs.get(text).cloned().unwrap_or_else(plain));
         let [open, close] = MARKS;
         Ok(format!("{open}{index}{close}"))
     }
 
     /// Applies one of the filters that plain `${…}` placeholders have too, such as `json` or `base64`.
     fn apply(&mut self, filter: ValueFilter, value: &JinjaValue) -> Result<String, Error> {
-        let value = match value.as_str().filter(|text| self.has_marks && text.contains(MARKS)) {
+        let value = match value.as_str().filter(|text| self.prints_marks && text.contains(MARKS)) {
             Some(captured) => text_value(&self.without_marks(captured)),
-            None => to_stored(value)?,
+            None => to_placeholder_value(value)?,
         };
         check_text(value.as_bytes())?;
-        let inserted = Inserted::new(value.clone(), &[filter]).map_err(|error| refuse(error.to_string()))?;
-        self.note_filter(value.as_bytes(), inserted)
+        let inserted = InsertedValue::new(value.clone(), &[filter])
+            .map_err(|error| template_error(error.to_string()))?;
+        self.record_filter_result(value.as_bytes(), inserted)
     }
 
     fn has_secret(&self, text: &[u8]) -> bool {
         /// A shorter secret may be a part of another value by chance.
-        const SHORTEST: usize = 6;
+        const MIN_SECRET_LENGTH: usize = 6;
 
         let text = crate::encoding::lossless(text);
         let mut secrets = self.secrets.iter().map(|secret| crate::encoding::lossless(secret));
-        secrets.any(|secret| secret == text || (secret.len() >= SHORTEST && text.contains(&secret)))
+        secrets.any(|secret| secret == text || (secret.len() >= MIN_SECRET_LENGTH && text.contains(&secret)))
     }
 
     /// The index and the output that a piece stands for. `at` is its position in a text that was split at
     /// [`MARKS`], where every second piece is the number of an output.
-    fn marked_output(&self, at: usize, piece: &str) -> Option<(usize, &Inserted)> {
+    fn marked_output(&self, at: usize, piece: &str) -> Option<(usize, &InsertedValue)> {
         if at.is_multiple_of(2) {
             return None;
         }
@@ -331,13 +328,14 @@ impl JinjaRun {
     }
 
     /// Records what a filter has made of `input`, and returns the filter's text.
-    fn note_filter(&mut self, input: &[u8], inserted: Inserted) -> Result<String, Error> {
-        let text = String::from_utf8(inserted.written.as_bytes().to_vec()).map_err(|_| refuse(NOT_TEXT))?;
-        if self.has_marks {
+    fn record_filter_result(&mut self, input: &[u8], inserted: InsertedValue) -> Result<String, Error> {
+        let text =
+            String::from_utf8(inserted.written.as_bytes().to_vec()).map_err(|_| template_error(NOT_TEXT))?;
+        if self.prints_marks {
             if self.has_secret(input) {
-                self.secrets.insert(inserted.meant.as_bytes().to_vec());
+                self.secrets.insert(inserted.intended.as_bytes().to_vec());
             }
-            self.filtered.insert(text.clone(), inserted);
+            self.filter_inputs.insert(text.clone(), inserted);
         }
         Ok(text)
     }
@@ -349,7 +347,7 @@ const NOT_TEXT: &str = "a value is not UTF-8: use the filter `base64`";
 
 fn to_json(value: &JinjaValue, depth: usize, out: &mut String) -> Result<(), Error> {
     if depth > MAX_RECURSION || out.len() > MAX_OUTPUT {
-        return Err(refuse("a value is larger than 8 MiB, or nested too deeply"));
+        return Err(template_error("a value is larger than 8 MiB, or nested too deeply"));
     }
 
     match value.kind() {
@@ -378,8 +376,8 @@ fn to_json(value: &JinjaValue, depth: usize, out: &mut String) -> Result<(), Err
     Ok(())
 }
 
-/// As a placeholder has it: a string as its characters, anything else as JSON.
-fn to_stored(value: &JinjaValue) -> Result<Value, Error> {
+/// Converts to the value of a placeholder: a string becomes its characters, and anything else JSON.
+fn to_placeholder_value(value: &JinjaValue) -> Result<Value, Error> {
     let mut json = String::new();
     let bytes = match value.kind() {
         ValueKind::String | ValueKind::Bytes => value.as_bytes().unwrap_or_default(),

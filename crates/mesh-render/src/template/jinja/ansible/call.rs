@@ -8,12 +8,12 @@ use minijinja::{Error, State, Value};
 use parking_lot::Mutex;
 
 use super::python::{
-    ITEM_SIZE, Outcome, UndefinedValue, bounded, deep_size, defined, integer, is, items, members, refuse,
-    string, text,
+    ITEM_SIZE, JinjaResult, UndefinedValue, check_output_size, deep_size, integer, is_object, items, members,
+    require_defined, string, template_error, text,
 };
 use crate::template::jinja::JinjaRun;
 use crate::template::jinja::budget::check_size;
-use crate::template::jinja::extent::{Extent, measure, measure_again, walk};
+use crate::template::jinja::extent::{Extent, measure, measure_again, measure_by_walking};
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -25,7 +25,7 @@ const BYTES_PER_FUEL: usize = 16;
 /// A filter, test, function or method: its names, its parameters, and what it does. Names and parameters are
 /// separated by spaces. The parameter `*` takes further arguments, and `**` those with other names.
 #[derive(Clone, Copy)]
-pub(super) struct Builtin(pub &'static str, pub &'static str, pub fn(&Call<'_>) -> Outcome);
+pub(super) struct Builtin(pub &'static str, pub &'static str, pub fn(&Call<'_>) -> JinjaResult);
 
 #[derive(Clone, Default)]
 pub(super) struct Arguments {
@@ -38,33 +38,33 @@ pub(super) struct Arguments {
 pub(super) struct Context<'a> {
     pub run: &'a Mutex<JinjaRun>,
     /// Counts bytes against the limit of the run.
-    pub spend: &'a dyn Fn(usize) -> Outcome<()>,
+    pub charge_bytes: &'a dyn Fn(usize) -> JinjaResult<()>,
 }
 
 pub(super) struct Call<'a> {
     pub context: Context<'a>,
     pub name: &'a str,
     pub input: &'a Value,
-    /// What `*` and `**` have taken.
+    /// The arguments that the parameters `*` and `**` have collected.
     pub rest: Arguments,
     /// The other arguments, each with the name of its parameter.
     bound: Vec<(&'static str, Value)>,
 }
 
-pub(super) fn spend(state: &State<'_, '_>, bytes: usize) -> Outcome<()> {
-    state.consume_fuel((bounded(bytes)? / BYTES_PER_FUEL + 1) as u64)
+pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> JinjaResult<()> {
+    state.consume_fuel((check_output_size(bytes)? / BYTES_PER_FUEL + 1) as u64)
 }
 
-/// The size of a value without what it shares with others.
-pub(super) fn own_size(value: &Value) -> usize {
+/// Leaves out the contents of nested values, which may be shared.
+pub(super) fn shallow_size(value: &Value) -> usize {
     value.as_bytes().map_or_else(|| value.len().unwrap_or_default().saturating_mul(ITEM_SIZE), <[u8]>::len)
 }
 
 /// Fails if the values are too large together, or one of them is nested too deeply.
 fn check_together<'v>(
     values: impl Iterator<Item = &'v Value>,
-    extent_of: fn(&Value) -> Outcome<Extent>,
-) -> Outcome<()> {
+    extent_of: fn(&Value) -> JinjaResult<Extent>,
+) -> JinjaResult<()> {
     let mut size = 0;
     for value in values {
         size += extent_of(value)?.size;
@@ -76,7 +76,7 @@ fn check_together<'v>(
 impl Arguments {
     /// Reads labels and values in turn. A label is the argument's name, empty for a positional argument, or
     /// `*` or `**` for a list or a map to unpack.
-    pub(super) fn read(labelled: &[Value]) -> Outcome<Self> {
+    pub(super) fn read(labelled: &[Value]) -> JinjaResult<Self> {
         let mut args = Self::default();
         let mut unpacked = 0;
         for [label, value] in labelled.as_chunks().0 {
@@ -125,14 +125,20 @@ impl Builtin {
         signature.split(' ').any(|parameter| parameter == name || parameter == "**")
     }
 
-    pub(super) fn call(&self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
+    pub(super) fn call(
+        &self,
+        context: Context<'_>,
+        name: &str,
+        input: &Value,
+        args: Arguments,
+    ) -> JinjaResult {
         let Self(_, signature, function) = *self;
 
         // An undefined value passes through all other builtins, so that a later `default` can replace it.
         let takes_missing =
             matches!(name, "default" | "d" | "defined" | "undefined" | "ternary" | "mandatory");
         let first_missing =
-            std::iter::once(input).chain(args.values()).find(|value| is::<UndefinedValue>(value));
+            std::iter::once(input).chain(args.values()).find(|value| is_object::<UndefinedValue>(value));
         if !takes_missing && let Some(missing) = first_missing {
             return Ok(missing.clone());
         }
@@ -141,7 +147,7 @@ impl Builtin {
         let given = || std::iter::once(input).chain(args.values());
         check_together(given(), measure)
             .or_else(|_| check_together(given(), measure_again))
-            .or_else(|_| check_together(given(), walk))?;
+            .or_else(|_| check_together(given(), measure_by_walking))?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();
@@ -161,86 +167,86 @@ impl Builtin {
         let has_too_many = !rest.positional.is_empty() && !takes("*");
         let has_unknown_name = !rest.named.is_empty() && !takes("**");
         if has_too_many || has_unknown_name {
-            return Err(refuse(format!("`{name}` does not support these arguments")));
+            return Err(template_error(format!("`{name}` does not support these arguments")));
         }
 
         let result = function(&Call { context, name, input, rest, bound })?;
         // These builtins only return a boolean or a value that exists already, so its size isn't charged
         // again.
-        (context.spend)(if takes_missing { 0 } else { own_size(&result) })?;
+        (context.charge_bytes)(if takes_missing { 0 } else { shallow_size(&result) })?;
         Ok(result)
     }
 }
 
 impl Call<'_> {
-    /// An argument, even if it is none.
-    pub(super) fn given(&self, name: &str) -> Option<&Value> {
+    pub(super) fn argument_even_if_none(&self, name: &str) -> Option<&Value> {
         self.bound.iter().find(|(parameter, _)| *parameter == name).map(|(_, value)| value)
     }
 
-    /// An argument, unless it is none.
+    /// Treats an argument that is none as missing.
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
-        self.given(name).filter(|value| !value.is_none())
+        self.argument_even_if_none(name).filter(|value| !value.is_none())
     }
 
-    pub(super) fn need(&self, name: &str) -> Outcome<&Value> {
-        self.given(name).ok_or_else(|| refuse(format!("`{}` needs the argument `{name}`", self.name)))
+    pub(super) fn required_argument(&self, name: &str) -> JinjaResult<&Value> {
+        self.argument_even_if_none(name)
+            .ok_or_else(|| template_error(format!("`{}` needs the argument `{name}`", self.name)))
     }
 
     pub(crate) fn value_or(&self, name: &str, default: impl Into<Value>) -> Value {
-        self.given(name).cloned().unwrap_or_else(|| default.into())
+        self.argument_even_if_none(name).cloned().unwrap_or_else(|| default.into())
     }
 
     pub(super) fn flag(&self, name: &str) -> bool {
-        self.given(name).is_some_and(Value::is_true)
+        self.argument_even_if_none(name).is_some_and(Value::is_true)
     }
 
-    pub(crate) fn string_or<'s>(&'s self, name: &str, default: &'s str) -> Outcome<&'s str> {
+    pub(crate) fn string_or<'s>(&'s self, name: &str, default: &'s str) -> JinjaResult<&'s str> {
         self.get(name).map_or(Ok(default), string)
     }
 
     /// A length or a count. A negative one is 0.
-    pub(crate) fn size_or(&self, name: &str, default: usize) -> Outcome<usize> {
+    pub(crate) fn size_or(&self, name: &str, default: usize) -> JinjaResult<usize> {
         let Some(value) = self.get(name) else { return Ok(default) };
-        bounded(usize::try_from(integer(value)?.max(0)).unwrap_or(usize::MAX))
+        check_output_size(usize::try_from(integer(value)?.max(0)).unwrap_or(usize::MAX))
     }
 
-    /// A maximum, which is off if it is negative or not given.
-    pub(super) fn limit(&self, name: &str) -> Outcome<usize> {
+    /// A negative or missing argument means no limit.
+    pub(super) fn limit(&self, name: &str) -> JinjaResult<usize> {
         let Some(value) = self.get(name) else { return Ok(usize::MAX) };
         Ok(usize::try_from(integer(value)?).unwrap_or(usize::MAX))
     }
 
     /// The input as text, whatever its type.
-    pub(super) fn text(&self) -> Outcome<String> {
+    pub(super) fn text(&self) -> JinjaResult<String> {
         text(self.input)
     }
 
     /// The items of the input. An undefined one is an error, except for the filters that only pass it on.
-    pub(super) fn items(&self) -> Outcome<Vec<Value>> {
-        (self.context.spend)(self.input.len().unwrap_or_default())?;
+    pub(super) fn items(&self) -> JinjaResult<Vec<Value>> {
+        (self.context.charge_bytes)(self.input.len().unwrap_or_default())?;
         let items = items(self.input)?;
 
         let takes_missing = matches!(
             self.name,
             "map" | "select" | "reject" | "selectattr" | "rejectattr" | "list" | "first" | "last"
         );
-        if takes_missing { Ok(items) } else { items.iter().map(defined).collect() }
+        if takes_missing { Ok(items) } else { items.iter().map(require_defined).collect() }
     }
 
-    /// Counts bytes that the call has created below the slots of its result, which are all that fuel pays for.
-    pub(crate) fn count_created(&self, bytes: usize) -> Outcome<()> {
+    /// Fuel only pays for the top level of a result, so new values below it are counted separately.
+    pub(crate) fn count_created(&self, bytes: usize) -> JinjaResult<()> {
         self.context.run.lock().budget.count_created(bytes)
     }
 
     /// Returns a result whose items are new texts or lists, after counting them.
-    pub(crate) fn with_new_items(&self, result: Value) -> Outcome {
-        self.count_created(result.try_iter()?.map(|item| own_size(&item)).sum())?;
+    pub(crate) fn charge_new_items(&self, result: Value) -> JinjaResult {
+        self.count_created(result.try_iter()?.map(|item| shallow_size(&item)).sum())?;
         Ok(result)
     }
 
     /// Returns a result that is new at all levels, after counting it.
-    pub(crate) fn with_new_levels(&self, result: Value) -> Outcome {
+    pub(crate) fn charge_all_levels(&self, result: Value) -> JinjaResult {
         if result.as_object().is_some() {
             self.count_created(measure(&result)?.size)?;
         }
@@ -248,6 +254,6 @@ impl Call<'_> {
     }
 
     pub(super) fn unsupported(&self, argument: &str) -> Error {
-        refuse(format!("`{}` does not support this value of `{argument}`", self.name))
+        template_error(format!("`{}` does not support this value of `{argument}`", self.name))
     }
 }

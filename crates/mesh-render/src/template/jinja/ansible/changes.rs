@@ -9,9 +9,9 @@ use std::mem::take;
 use minijinja::{ErrorKind, Value};
 use parking_lot::Mutex;
 
-use super::python::{Dict, List, Outcome};
+use super::python::{Dict, JinjaResult, List};
 use crate::template::jinja::JinjaRun;
-use crate::template::jinja::extent::{is_contained, measure, record, walk};
+use crate::template::jinja::extent::{is_contained, measure, measure_by_walking, record};
 use crate::template::jinja::namespace::Namespace;
 
 /// By their addresses.
@@ -44,24 +44,24 @@ fn keep_changed(run: &Mutex<JinjaRun>, receiver: &Value) {
 }
 
 /// Must be called before the parts of the list or map `added` are put into `receiver`.
-pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Value) -> Outcome<()> {
+pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Value) -> JinjaResult<()> {
     let extent = measure(receiver)?.joined(measure(added)?);
     record(receiver, extent);
     keep_changed(run, receiver);
     Ok(())
 }
 
-/// Must be called after that change. Refuses a value that has come to contain itself, which only a part of
-/// another value can.
-pub(super) fn check_change(receiver: &Value, added: &Value) -> Outcome<()> {
+/// Must be called after that change. Refuses a value that now contains itself, which is only possible if it
+/// is a part of another value.
+pub(super) fn check_change(receiver: &Value, added: &Value) -> JinjaResult<()> {
     if is_contained(receiver) {
-        walk(added)?;
+        measure_by_walking(added)?;
     }
     Ok(())
 }
 
 /// `{% set receiver.name = value %}`
-pub(super) fn assign(run: &Mutex<JinjaRun>, receiver: &Value, name: &str, value: &Value) -> Outcome<()> {
+pub(super) fn assign(run: &Mutex<JinjaRun>, receiver: &Value, name: &str, value: &Value) -> JinjaResult<()> {
     let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
     measure(value)?;
     keep_changed(run, receiver);

@@ -7,18 +7,18 @@ use minijinja::Value;
 use minijinja::tests::is_sameas;
 use minijinja::value::{DynObject, ObjectRepr};
 
-use super::python::Outcome;
+use super::python::JinjaResult;
 use crate::template::jinja::budget::{check_depth, count_visits};
 
 /// Comparing this much of two texts takes about as long as going to the next item.
 const BYTES_PER_VISIT: usize = 1024;
 
-pub(super) fn is_equal(left: &Value, right: &Value) -> Outcome<bool> {
+pub(super) fn is_equal(left: &Value, right: &Value) -> JinjaResult<bool> {
     is_equal_at(left, right, 0)
 }
 
 /// The index of the first item that equals `wanted`.
-pub(super) fn index_of(items: &[Value], wanted: &Value) -> Outcome<Option<usize>> {
+pub(super) fn index_of(items: &[Value], wanted: &Value) -> JinjaResult<Option<usize>> {
     for (at, item) in items.iter().enumerate() {
         if is_equal(item, wanted)? {
             return Ok(Some(at));
@@ -27,11 +27,11 @@ pub(super) fn index_of(items: &[Value], wanted: &Value) -> Outcome<Option<usize>
     Ok(None)
 }
 
-pub(super) fn is_among(items: &[Value], wanted: &Value) -> Outcome<bool> {
+pub(super) fn is_among(items: &[Value], wanted: &Value) -> JinjaResult<bool> {
     Ok(index_of(items, wanted)?.is_some())
 }
 
-fn is_equal_at(left: &Value, right: &Value, level: usize) -> Outcome<bool> {
+fn is_equal_at(left: &Value, right: &Value, level: usize) -> JinjaResult<bool> {
     use ObjectRepr::{Iterable, Map, Seq};
 
     let text_size = left.as_bytes().zip(right.as_bytes()).map_or(0, |(a, b)| a.len().min(b.len()));
@@ -51,7 +51,7 @@ fn is_equal_at(left: &Value, right: &Value, level: usize) -> Outcome<bool> {
     }
 }
 
-fn has_equal_items(left: &Value, right: &Value, level: usize) -> Outcome<bool> {
+fn has_equal_items(left: &Value, right: &Value, level: usize) -> JinjaResult<bool> {
     for (first, second) in left.try_iter()?.zip(right.try_iter()?) {
         if !is_equal_at(&first, &second, level)? {
             return Ok(false);
@@ -60,7 +60,7 @@ fn has_equal_items(left: &Value, right: &Value, level: usize) -> Outcome<bool> {
     Ok(true)
 }
 
-fn has_equal_members(left: &DynObject, right: &DynObject, level: usize) -> Outcome<bool> {
+fn has_equal_members(left: &DynObject, right: &DynObject, level: usize) -> JinjaResult<bool> {
     for (key, first) in left.try_iter_pairs().into_iter().flatten() {
         let Some(second) = right.get_value(&key) else { return Ok(false) };
         if !is_equal_at(&first, &second, level)? {

@@ -14,7 +14,7 @@ use quartermaster_common::suggest::{hint, near};
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
-use super::filters::Family;
+use super::filters::BuiltinKind;
 use super::python::shortened;
 use super::translate::{Translated, Translator};
 use super::{methods, source};
@@ -44,7 +44,7 @@ const ANSIBLE_ONLY: [&str; 15] = [
 impl Translator<'_> {
     pub(super) fn expression(&mut self, expression: &Expr<'_>) -> Translated {
         if let Some((kind, name)) = self.value_name(expression) {
-            self.refer(&kind, &name, expression.span());
+            self.record_reference(&kind, &name, expression.span());
             return Ok(format!("{kind}|item({0}, {0})", json_string(&name)));
         }
 
@@ -60,10 +60,10 @@ impl Translator<'_> {
             Expr::Compare(node) => this.comparisons(node),
             Expr::IfExpr(node) => this.choice(node),
             Expr::Filter(node) => {
-                this.builtin(Family::Filter, node.name, node.expr.as_ref(), &node.args, node.span())
+                this.builtin(BuiltinKind::Filter, node.name, node.expr.as_ref(), &node.args, node.span())
             }
             Expr::Test(node) => {
-                this.builtin(Family::Test, node.name, Some(&node.expr), &node.args, node.span())
+                this.builtin(BuiltinKind::Test, node.name, Some(&node.expr), &node.args, node.span())
             }
             Expr::GetAttr(node) => this.member("attribute", &node.expr, &json_string(node.name), node.span()),
             Expr::GetItem(node) => {
@@ -80,7 +80,7 @@ impl Translator<'_> {
     }
 
     pub(super) fn is_local(&self, name: &str) -> bool {
-        self.found.scope.iter().any(|local| local == name)
+        self.findings.scope.iter().any(|local| local == name)
     }
 
     /// The kind and the name in `config.name` or `config["name"]`.
@@ -96,23 +96,23 @@ impl Translator<'_> {
         is_kind.then(|| (kind.id.to_owned(), name))
     }
 
-    fn refer(&mut self, kind: &str, name: &str, span: Span) {
+    fn record_reference(&mut self, kind: &str, name: &str, span: Span) {
         let reference = Placeholder {
             kind: kind.to_owned(),
             name: name.to_owned(),
             filters: Vec::new(),
             line: self.line(span),
             // A config value in a branch only has to exist if a run takes that branch.
-            is_optional: self.found.is_conditional && kind == Kind::Config.name(),
+            is_optional: self.findings.is_conditional && kind == Kind::Config.name(),
         };
-        self.found.references.push(reference);
-        self.found.program.referrers.push(self.name.to_owned());
+        self.findings.references.push(reference);
+        self.findings.program.reference_templates.push(self.name.to_owned());
     }
 
-    /// Notes an error that is only reported if no template turns out to define `name`.
-    fn require(&mut self, name: &str, span: Span, what: &str) {
-        let error = self.fault(span, what);
-        self.found.unresolved.push((name.to_owned(), error));
+    /// The error is only reported if none of the templates defines `name`.
+    fn defer_error_unless_defined(&mut self, name: &str, span: Span, what: &str) {
+        let error = self.error_at(span, what);
+        self.findings.unresolved.push((name.to_owned(), error));
     }
 
     fn variable(&mut self, name: &str, span: Span) -> Translated {
@@ -123,39 +123,42 @@ impl Translator<'_> {
 
         // The mesh supplies the machine's name and groups under Ansible's names.
         if ANSIBLE_NAMES.contains(&name) {
-            self.refer(Kind::Machine.name(), name, span);
+            self.record_reference(Kind::Machine.name(), name, span);
         } else if name.starts_with("ansible_") || ANSIBLE_ONLY.contains(&name) {
             let what = format!(
                 "`{name}` is undefined: Ansible's lookups, facts and inventory are not available; use a config value"
             );
-            return Err(self.fault(span, &what));
+            return Err(self.error_at(span, &what));
         } else if Kind::from_name(name).is_some() {
             let what =
                 format!("the name of a value must be a literal, as in `{name}.name` or `{name}[\"a-name\"]`");
-            self.require(name, span, &what);
+            self.defer_error_unless_defined(name, span, &what);
         } else {
             let what = format!(
                 "`{name}` is undefined: prefix the name of a value with its kind, as in `config.{name}`"
             );
-            self.require(name, span, &what);
+            self.defer_error_unless_defined(name, span, &what);
         }
         Ok(code)
     }
 
     fn constant(&mut self, node: &Spanned<ast::Const>) -> Translated {
-        let written = self.written(node.span(), node.span());
+        let written = self.source_between(node.span(), node.span());
         let mut value = node.value.clone();
-        if source::has_odd_escape(written) {
-            let read =
-                source::with_plain_escapes(written).and_then(|literal| parse_expr(&literal).ok()?.as_const());
+        if source::has_incompatible_escape(written) {
+            let read = source::with_compatible_escapes(written)
+                .and_then(|literal| parse_expr(&literal).ok()?.as_const());
             value = read.ok_or_else(|| {
-                self.fault(node.span(), "this escape sequence is not supported: write the character itself")
+                self.error_at(
+                    node.span(),
+                    "this escape sequence is not supported: write the character itself",
+                )
             })?;
         }
 
         let Some(text) = value.as_str() else { return Ok(format!("({value})")) };
         // An output that equals such a string is the template's own text, and isn't checked like a value.
-        self.found.literals.insert(text.to_owned());
+        self.findings.literals.insert(text.to_owned());
         Ok(json_string(text))
     }
 
@@ -165,7 +168,7 @@ impl Translator<'_> {
         while let Some(inner) = subject(first) {
             first = inner;
         }
-        let path = json_string(&shortened(self.written(first.span(), span)));
+        let path = json_string(&shortened(self.source_between(first.span(), span)));
         Ok(format!("{}|{filter}({key}, {path})", self.expression(parent)?))
     }
 
@@ -212,7 +215,7 @@ impl Translator<'_> {
             && let Expr::Var(rest) = &node.right
         {
             let what = format!("a name with `-` needs brackets, as in `{kind}[\"{name}-…\"]`");
-            self.require(rest.id, rest.span(), &what);
+            self.defer_error_unless_defined(rest.id, rest.span(), &what);
         }
 
         let left = self.expression(&node.left)?;
@@ -250,17 +253,17 @@ impl Translator<'_> {
         })
     }
 
-    /// Notes that the value at the start of this expression may be undefined. Adding it to `known` makes a
-    /// reference optional, and cancels the error that `require` has noted for a variable.
-    fn guard(&mut self, expression: &Expr<'_>) {
+    /// Applies to the value at the start of this expression. A reference becomes optional, and the deferred
+    /// error of a variable is cancelled.
+    fn allow_undefined(&mut self, expression: &Expr<'_>) {
         if let Some((kind, name)) = self.value_name(expression) {
-            self.found.known.insert(format!("{kind}.{name}"));
+            self.findings.known.insert(format!("{kind}.{name}"));
         } else if let Some(inner) = subject(expression) {
-            self.guard(inner);
+            self.allow_undefined(inner);
         } else if let Expr::Var(variable) = expression
             && Kind::from_name(variable.id).is_none()
         {
-            self.found.known.insert(variable.id.to_owned());
+            self.findings.known.insert(variable.id.to_owned());
 
             // No error is reported for it now, so it is listed for a warning.
             let name = variable.id;
@@ -268,15 +271,15 @@ impl Translator<'_> {
                 let line = self.line(variable.span());
                 let undefined =
                     UndefinedVariable { name: name.to_owned(), template: self.name.to_owned(), line };
-                self.found.program.undefined.push(undefined);
+                self.findings.program.undefined.push(undefined);
             }
         }
     }
 
-    /// Without an `input`, it gets the text of a block.
+    /// Without an `input`, the builtin gets the text of a block.
     fn builtin(
         &mut self,
-        family: Family,
+        family: BuiltinKind,
         name: &str,
         input: Option<&Expr<'_>>,
         args: &[CallArg<'_>],
@@ -290,30 +293,36 @@ impl Translator<'_> {
             None => "__text".to_owned(),
         };
         if let ("default" | "d" | "defined" | "undefined", Some(input)) = (name, input) {
-            self.guard(input);
+            self.allow_undefined(input);
         }
         Ok(format!("{code}|{}(\"{name}\"{})", family.name(), self.arguments(args)?))
     }
 
-    fn check_builtin(&self, family: Family, name: &str, args: &[CallArg<'_>], span: Span) -> Translated<()> {
+    fn check_builtin(
+        &self,
+        family: BuiltinKind,
+        name: &str,
+        args: &[CallArg<'_>],
+        span: Span,
+    ) -> Translated<()> {
         let Some(builtin) = family.find(name) else {
             let what = format!("unknown {} `{name}`{}", family.name(), hint(near(name, family.names())));
-            return Err(self.fault(span, &what));
+            return Err(self.error_at(span, &what));
         };
         for argument in args {
             if let CallArg::Kwarg(key, _) = argument
                 && !builtin.accepts(key)
             {
-                return Err(self.fault(span, &format!("`{name}` does not support the argument `{key}`")));
+                return Err(self.error_at(span, &format!("`{name}` does not support the argument `{key}`")));
             }
         }
 
         // These filters take the name of another filter or of a test, which is checked too if it is constant.
         let (family, inner, rest) = match (name, args) {
-            ("map", [CallArg::Pos(inner), rest @ ..]) => (Family::Filter, inner, rest),
+            ("map", [CallArg::Pos(inner), rest @ ..]) => (BuiltinKind::Filter, inner, rest),
             ("select" | "reject", [CallArg::Pos(inner), rest @ ..])
             | ("selectattr" | "rejectattr", [_, CallArg::Pos(inner), rest @ ..]) => {
-                (Family::Test, inner, rest)
+                (BuiltinKind::Test, inner, rest)
             }
             _ => return Ok(()),
         };
@@ -334,7 +343,7 @@ impl Translator<'_> {
     pub(super) fn call(&mut self, node: &Spanned<ast::Call<'_>>) -> Translated {
         match node.identify_call() {
             ast::CallType::Function(name)
-                if !self.is_local(name) && Family::Function.find(name).is_some() =>
+                if !self.is_local(name) && BuiltinKind::Function.find(name).is_some() =>
             {
                 Ok(format!("none|function(\"{name}\"{})", self.arguments(&node.args)?))
             }
@@ -342,7 +351,7 @@ impl Translator<'_> {
                 let receiver = self.expression(receiver)?;
                 if !methods::names().any(|known| known == name) {
                     let what = format!("unknown method `{name}`{}", hint(near(name, methods::names())));
-                    self.require(&format!("{name}()"), node.span(), &what);
+                    self.defer_error_unless_defined(&format!("{name}()"), node.span(), &what);
                 }
                 Ok(format!("{receiver}|method(\"{name}\"{})", self.arguments(&node.args)?))
             }

@@ -30,7 +30,7 @@ pub(super) use self::changes::ChangedValues;
 use self::python::UndefinedValue;
 pub(super) use self::python::recorded_extent;
 use self::runtime::Printer;
-use super::budget::reason;
+use super::budget::error_text;
 use super::{JinjaError, JinjaRun, UndefinedVariable};
 use crate::template::{Placeholder, Value};
 
@@ -41,13 +41,11 @@ pub(super) struct Program {
     units: BTreeMap<String, TranslatedTemplate>,
     /// The number of line breaks at the end of the main template.
     final_newlines: usize,
-    /// The name of the template for each reference.
-    pub referrers: Vec<String>,
-    /// Variables that are no references, and that only `default` or `is defined` keeps from being errors.
+    /// One for each reference, in the same order.
+    pub reference_templates: Vec<String>,
     pub undefined: Vec<UndefinedVariable>,
 }
 
-/// One translated template.
 #[derive(Debug, Default)]
 struct TranslatedTemplate {
     code: String,
@@ -100,7 +98,7 @@ impl Program {
         let name = error.name().unwrap_or(&self.main);
         // Lines count from 1, and the first one has no origin.
         let origin = self.units.get(name).and_then(|unit| unit.origins.get(error.line()?.checked_sub(2)?));
-        let reason = reason(error);
+        let reason = error_text(error);
         let what = match origin {
             // Running out of fuel, the limit on instructions, is not the fault of the tag where it happens.
             Some((_, tag)) if !tag.is_empty() && error.kind() != ErrorKind::OutOfFuel => {
@@ -112,7 +110,9 @@ impl Program {
             line: origin.map_or(1, |(line, _)| *line),
             what,
             template: Some(name.to_owned()),
-            missing: error.source().and_then(|source| source.downcast_ref::<UndefinedValue>()?.reference),
+            missing_reference: error
+                .source()
+                .and_then(|source| source.downcast_ref::<UndefinedValue>()?.reference),
         }
     }
 }
@@ -123,7 +123,7 @@ fn context(references: &[Placeholder], values: &[Value]) -> JinjaValue {
     let mut kinds: BTreeMap<&str, BTreeMap<&str, JinjaValue>> = BTreeMap::new();
     for (at, (found, value)) in references.iter().zip(values).enumerate() {
         let names = kinds.entry(&found.kind).or_default();
-        let converted = names.entry(&found.name).or_insert_with(|| stored::convert(at, found, value));
+        let converted = names.entry(&found.name).or_insert_with(|| stored::to_jinja_value(at, found, value));
         if found.kind == Kind::Machine.name() && ANSIBLE_NAMES.contains(&found.name.as_str()) {
             variables.insert(&found.name, converted.clone());
         }
@@ -136,10 +136,10 @@ fn context(references: &[Placeholder], values: &[Value]) -> JinjaValue {
 /// Expressions that call each filter, test and method with `a` as its input, and these arguments.
 #[cfg(test)]
 pub(super) fn calls_of_all_builtins(arguments: &str) -> Vec<String> {
-    use self::filters::Family;
+    use self::filters::BuiltinKind;
 
-    let filters = Family::Filter.names().map(|name| format!("a | {name}({arguments})"));
-    let tests = Family::Test.names().map(|name| format!("[a] | select('{name}', {arguments})"));
+    let filters = BuiltinKind::Filter.names().map(|name| format!("a | {name}({arguments})"));
+    let tests = BuiltinKind::Test.names().map(|name| format!("[a] | select('{name}', {arguments})"));
     let methods = methods::names().map(|name| format!("a.{name}({arguments})"));
     filters.chain(tests).chain(methods).collect()
 }

@@ -1,7 +1,7 @@
 //! Python's operators, for Jinja templates that must give the same results as in Ansible.
 //!
 //! Translated templates call these in place of MiniJinja's own, which mix types more freely. Types have their
-//! Python names; `Html` is text that is already escaped for HTML.
+//! Python names; `Markup` is text that is already escaped for HTML.
 
 use std::cmp::Ordering;
 
@@ -11,19 +11,19 @@ use minijinja::value::ValueKind;
 
 use super::equality::{is_among, is_equal};
 use super::python::{
-    Date, Dict, ITEM_SIZE, Outcome, UndefinedValue, bounded, defined, dict, escaped, expected, float,
-    hashable, integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple,
-    type_name,
+    Date, Dict, ITEM_SIZE, JinjaResult, UndefinedValue, check_output_size, dict, escaped, float, integer,
+    is_float, is_number, is_object, items, list, members, require_defined, require_hashable, string,
+    template_error, text, tuple, type_error, type_name, undefined_value,
 };
 use crate::template::jinja::budget::{check_depth, check_size};
-use crate::template::jinja::extent::{measure, record, walk};
+use crate::template::jinja::extent::{measure, measure_by_walking, record};
 use crate::template::jinja::fields::check_fields;
 
 pub(super) const OUT_OF_RANGE: &str = "a number is out of range, or divided by zero";
 
-pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> Outcome {
-    let left = &defined(left)?;
-    let right = &defined(right)?;
+pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> JinjaResult {
+    let left = &require_defined(left)?;
+    let right = &require_defined(right)?;
 
     // A range equals no value of another type, not even a list with the same items.
     let is_one_range = (left.kind() == ValueKind::Iterable) != (right.kind() == ValueKind::Iterable);
@@ -49,7 +49,7 @@ pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> Outcome {
 }
 
 fn mismatch(left: &Value, operator: &str, right: &Value) -> minijinja::Error {
-    refuse(format!(
+    template_error(format!(
         "`{operator}` does not work between `{}` and `{}`: convert one of them with a filter such as `int`",
         type_name(left),
         type_name(right)
@@ -58,7 +58,7 @@ fn mismatch(left: &Value, operator: &str, right: &Value) -> minijinja::Error {
 
 /// Python's `pattern % args`. Each argument is first converted as Python would for its letter, such as the
 /// `s` of `%s`, and MiniJinja then does the layout. With `%(name)s`, the argument is a map.
-pub(super) fn printf(pattern: &str, args: &[Value]) -> Outcome {
+pub(super) fn printf(pattern: &str, args: &[Value]) -> JinjaResult {
     check_fields(FormatStyle::Printf, pattern, args)?;
 
     let is_named = pattern.contains("%(");
@@ -66,7 +66,7 @@ pub(super) fn printf(pattern: &str, args: &[Value]) -> Outcome {
     let conversions: Vec<_> =
         plain.split('%').skip(1).map(|rest| rest.chars().find(char::is_ascii_alphabetic)).collect();
     if !is_named && conversions.len() != args.len() {
-        return Err(refuse("the number of values does not match the format string"));
+        return Err(template_error("the number of values does not match the format string"));
     }
 
     let mut converted = Vec::new();
@@ -94,16 +94,16 @@ fn is_padding(c: char) -> bool {
 }
 
 /// Refuses to pad text beyond ASCII, because MiniJinja counts bytes where Python counts characters.
-pub(super) fn check_padded(value: &Value) -> Outcome<()> {
+pub(super) fn check_padded(value: &Value) -> JinjaResult<()> {
     if text(value)?.is_ascii() {
         return Ok(());
     }
-    Err(refuse(
+    Err(template_error(
         "a format string with a field width supports only ASCII text: use the method `ljust` or `rjust`",
     ))
 }
 
-fn for_named_fields(map: &Value) -> Outcome {
+fn for_named_fields(map: &Value) -> JinjaResult {
     let mut fields = members(map)?;
     for value in fields.values_mut().filter(|value| !is_number(value)) {
         *value = text(value)?.into();
@@ -111,22 +111,22 @@ fn for_named_fields(map: &Value) -> Outcome {
     dict(fields)
 }
 
-pub(super) fn truncate(number: f64) -> Outcome<i128> {
-    format!("{:.0}", number.trunc()).parse().map_err(|_| refuse(OUT_OF_RANGE))
+pub(super) fn truncate(number: f64) -> JinjaResult<i128> {
+    format!("{:.0}", number.trunc()).parse().map_err(|_| template_error(OUT_OF_RANGE))
 }
 
-pub(super) fn finite(number: f64) -> Outcome {
-    if number.is_finite() { Ok(number.into()) } else { Err(refuse(OUT_OF_RANGE)) }
+pub(super) fn require_finite(number: f64) -> JinjaResult {
+    if number.is_finite() { Ok(number.into()) } else { Err(template_error(OUT_OF_RANGE)) }
 }
 
-fn arithmetic(left: &Value, operator: &str, right: &Value) -> Outcome {
+fn arithmetic(left: &Value, operator: &str, right: &Value) -> JinjaResult {
     let is_fraction = operator == "/" || (operator == "**" && float(right)? < 0.0);
     if is_fraction || is_float(left) || is_float(right) {
-        return finite(float_arithmetic(float(left)?, operator, float(right)?));
+        return require_finite(float_arithmetic(float(left)?, operator, float(right)?));
     }
     integer_arithmetic(integer(left)?, operator, integer(right)?)
         .map(Value::from)
-        .ok_or_else(|| refuse(OUT_OF_RANGE))
+        .ok_or_else(|| template_error(OUT_OF_RANGE))
 }
 
 fn integer_arithmetic(left: i128, operator: &str, right: i128) -> Option<i128> {
@@ -161,7 +161,7 @@ fn float_arithmetic(left: f64, operator: &str, right: f64) -> f64 {
     }
 }
 
-fn add(left: &Value, right: &Value) -> Outcome {
+fn add(left: &Value, right: &Value) -> JinjaResult {
     Ok(match (type_name(left), type_name(right)) {
         ("str", "str") => [string(left)?, string(right)?].concat().into(),
         ("str" | "Markup", "str" | "Markup") => Value::from_safe_string(escaped(left)? + &escaped(right)?),
@@ -170,30 +170,29 @@ fn add(left: &Value, right: &Value) -> Outcome {
     })
 }
 
-fn concatenate(left: &Value, right: &Value) -> Outcome {
+fn concatenate(left: &Value, right: &Value) -> JinjaResult {
     let extent = measure(left)?.joined(measure(right)?);
     let mut all = items(left)?;
     all.extend(items(right)?);
 
-    let sum = like(left, all)?;
+    let sum = sequence_of_same_type(left, all)?;
     record(&sum, extent);
     Ok(sum)
 }
 
-/// A sequence of the same type as `model`.
-pub(super) fn like(model: &Value, items: Vec<Value>) -> Outcome {
+pub(super) fn sequence_of_same_type(model: &Value, items: Vec<Value>) -> JinjaResult {
     Ok(match type_name(model) {
         "str" | "Markup" => {
-            same_markup(model, items.iter().filter_map(Value::as_str).collect::<String>().into())
+            inherit_markup(model, items.iter().filter_map(Value::as_str).collect::<String>().into())
         }
         "tuple" => tuple(items),
         "list" => list(items),
-        _ => return Err(expected("a list or text", model)),
+        _ => return Err(type_error("a list or text", model)),
     })
 }
 
 /// Text that is made from escaped text counts as escaped too.
-pub(super) fn same_markup(model: &Value, result: Value) -> Value {
+pub(super) fn inherit_markup(model: &Value, result: Value) -> Value {
     if model.is_safe() && result.as_str().is_some() {
         Value::from_safe_string(result.to_string())
     } else {
@@ -201,29 +200,28 @@ pub(super) fn same_markup(model: &Value, result: Value) -> Value {
     }
 }
 
-fn repeat(sequence: &Value, times: &Value) -> Outcome {
+fn repeat(sequence: &Value, times: &Value) -> JinjaResult {
     let times = usize::try_from(integer(times)?.max(0)).unwrap_or(usize::MAX);
-    // `bounded` refuses a result that is too large before it is allocated.
-    bounded(sequence.as_bytes().map_or(0, <[u8]>::len).saturating_mul(times))?;
+    check_output_size(sequence.as_bytes().map_or(0, <[u8]>::len).saturating_mul(times))?;
     if let Some(text) = sequence.as_str() {
-        return Ok(same_markup(sequence, text.repeat(times).into()));
+        return Ok(inherit_markup(sequence, text.repeat(times).into()));
     }
 
     let once = items(sequence)?;
     let count = once.len().saturating_mul(times);
-    bounded(count.saturating_mul(ITEM_SIZE))?;
+    check_output_size(count.saturating_mul(ITEM_SIZE))?;
     check_size((measure(sequence)?.size - ITEM_SIZE).saturating_mul(times))?;
-    like(sequence, once.into_iter().cycle().take(count).collect())
+    sequence_of_same_type(sequence, once.into_iter().cycle().take(count).collect())
 }
 
-pub(super) fn compare(left: &Value, right: &Value) -> Outcome<Ordering> {
+pub(super) fn compare(left: &Value, right: &Value) -> JinjaResult<Ordering> {
     compare_at(left, right, 0)
 }
 
-fn compare_at(left: &Value, right: &Value, level: usize) -> Outcome<Ordering> {
+fn compare_at(left: &Value, right: &Value, level: usize) -> JinjaResult<Ordering> {
     check_depth(level)?;
-    defined(left)?;
-    defined(right)?;
+    require_defined(left)?;
+    require_defined(right)?;
 
     match (type_name(left), type_name(right)) {
         ("bool" | "int" | "float", "bool" | "int" | "float")
@@ -242,11 +240,11 @@ fn compare_at(left: &Value, right: &Value, level: usize) -> Outcome<Ordering> {
 }
 
 /// Sorts pairs of a key and an item. Equal keys keep their order.
-pub(super) fn sorted<T>(mut pairs: Vec<(Value, T)>, is_reversed: bool) -> Outcome<Vec<(Value, T)>> {
+pub(super) fn sorted<T>(mut pairs: Vec<(Value, T)>, is_reversed: bool) -> JinjaResult<Vec<(Value, T)>> {
     // MiniJinja's order has no limits of its own.
     let mut size = 0;
     for (key, _) in &pairs {
-        size += walk(key)?.size;
+        size += measure_by_walking(key)?.size;
         check_size(size)?;
     }
 
@@ -258,37 +256,39 @@ pub(super) fn sorted<T>(mut pairs: Vec<(Value, T)>, is_reversed: bool) -> Outcom
     Ok(pairs)
 }
 
-fn contains(container: &Value, item: &Value) -> Outcome<bool> {
+fn contains(container: &Value, item: &Value) -> JinjaResult<bool> {
     match container.as_str() {
         Some(text) => Ok(text.contains(string(item)?)),
-        None if is::<Dict>(container) => Ok(!container.get_item(&hashable(item)?)?.is_undefined()),
+        None if is_object::<Dict>(container) => {
+            Ok(!container.get_item(&require_hashable(item)?)?.is_undefined())
+        }
         None => is_among(&items(container)?, item),
     }
 }
 
 /// `parent[key]`. `path` names the result if it is undefined.
-pub(super) fn item(parent: &Value, key: &Value, path: &str) -> Outcome {
-    if is::<UndefinedValue>(parent) {
+pub(super) fn item(parent: &Value, key: &Value, path: &str) -> JinjaResult {
+    if is_object::<UndefinedValue>(parent) {
         return Ok(parent.clone());
     }
-    if is::<Date>(parent) {
-        return Err(expected("a list or a mapping", parent));
+    if is_object::<Date>(parent) {
+        return Err(type_error("a list or a mapping", parent));
     }
     // Python doesn't take a float as an index, not even 1.0.
     if is_float(key) && parent.kind() != ValueKind::Map {
-        return Ok(missing(path));
+        return Ok(undefined_value(path));
     }
 
-    let found = parent.get_item(&defined(key)?)?;
+    let found = parent.get_item(&require_defined(key)?)?;
     if found.kind() == ValueKind::Invalid {
         // MiniJinja gives out the error in a value only through an iterator.
         return Value::from(vec![found]).try_iter()?.checked().collect();
     }
-    Ok(if found.is_undefined() { missing(path) } else { same_markup(parent, found) })
+    Ok(if found.is_undefined() { undefined_value(path) } else { inherit_markup(parent, found) })
 }
 
-pub(super) fn slice(value: &Value, start: &Value, until: &Value, step: &Value) -> Outcome {
-    if is::<UndefinedValue>(value) {
+pub(super) fn slice(value: &Value, start: &Value, until: &Value, step: &Value) -> JinjaResult {
+    if is_object::<UndefinedValue>(value) {
         return Ok(value.clone());
     }
 
@@ -297,7 +297,7 @@ pub(super) fn slice(value: &Value, start: &Value, until: &Value, step: &Value) -
     let stride = usize::try_from(step.unsigned_abs())
         .ok()
         .filter(|stride| *stride > 0)
-        .ok_or_else(|| refuse(OUT_OF_RANGE))?;
+        .ok_or_else(|| template_error(OUT_OF_RANGE))?;
     if step < 0 {
         all.reverse();
     }
@@ -308,7 +308,7 @@ pub(super) fn slice(value: &Value, start: &Value, until: &Value, step: &Value) -
         _ => integer(bound).map(|index| position(if step < 0 { -1 - index } else { index }, all.len())),
     };
     let part = all.get(bound(start, 0)?..bound(until, all.len())?).unwrap_or_default();
-    like(value, part.iter().step_by(stride).cloned().collect())
+    sequence_of_same_type(value, part.iter().step_by(stride).cloned().collect())
 }
 
 /// A negative index counts from the end. The result is within `0..=length`.

@@ -16,10 +16,10 @@ use quartermaster_kit::text::escape_bounded;
 pub(super) use crate::template::jinja::budget::ITEM_SIZE;
 use crate::template::jinja::budget::count_visits;
 use crate::template::jinja::extent::RecordedExtent;
-pub(super) use crate::template::jinja::refuse;
+pub(super) use crate::template::jinja::template_error;
 use crate::template::jinja::{MAX_OUTPUT, MAX_RECURSION, NOT_TEXT};
 
-pub(super) type Outcome<T = Value> = Result<T, Error>;
+pub(super) type JinjaResult<T = Value> = Result<T, Error>;
 pub(super) type Members = IndexMap<Value, Value>;
 
 pub(super) const TOO_LARGE: &str = "a value is larger than 8 MiB, or nested too deeply";
@@ -44,7 +44,7 @@ pub(super) struct Omit;
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("`{}` is undefined", escape_bounded(path, 120))]
 pub(super) struct UndefinedValue {
-    /// As the template has it.
+    /// As it is written in the template.
     pub path: String,
     /// If a whole input such as `config.port` is missing, and not just a member of one: its index among the
     /// template's inputs. This tells the caller which value the template waits for.
@@ -67,7 +67,7 @@ impl Object for List {
 
 impl Object for Dict {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let key = hashable(key).ok()?;
+        let key = require_hashable(key).ok()?;
         self.0.lock().get(&key).cloned()
     }
 
@@ -113,9 +113,9 @@ pub(super) fn tuple<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value
     Tuple::new(items.into_iter().map(Into::into).collect()).into()
 }
 
-pub(super) fn dict(members: impl IntoIterator<Item = (Value, Value)>) -> Outcome {
-    let members = members.into_iter().map(|(key, value)| Ok((hashable(&key)?, value)));
-    Ok(Value::from_object(Dict(Mutex::new(members.collect::<Outcome<_>>()?), RecordedExtent::default())))
+pub(super) fn dict(members: impl IntoIterator<Item = (Value, Value)>) -> JinjaResult {
+    let members = members.into_iter().map(|(key, value)| Ok((require_hashable(&key)?, value)));
+    Ok(Value::from_object(Dict(Mutex::new(members.collect::<JinjaResult<_>>()?), RecordedExtent::default())))
 }
 
 pub(in crate::template::jinja) fn recorded_extent(object: &DynObject) -> Option<&RecordedExtent> {
@@ -129,33 +129,32 @@ pub(super) fn shortened(path: &str) -> String {
     path.chars().take(MAX_PATH).collect()
 }
 
-pub(super) fn missing(path: &str) -> Value {
+pub(super) fn undefined_value(path: &str) -> Value {
     Value::from_object(UndefinedValue { path: shortened(path), reference: None })
 }
 
-pub(super) fn is<T: 'static>(value: &Value) -> bool {
+pub(super) fn is_object<T: 'static>(value: &Value) -> bool {
     value.downcast_object_ref::<T>().is_some()
 }
 
-/// Returns the value, or fails if it is undefined.
-pub(super) fn defined(value: &Value) -> Outcome {
+pub(super) fn require_defined(value: &Value) -> JinjaResult {
     match value.downcast_object_ref::<UndefinedValue>() {
-        Some(missing) => Err(refuse(missing.to_string()).with_source(missing.clone())),
+        Some(missing) => Err(template_error(missing.to_string()).with_source(missing.clone())),
         None => Ok(value.clone()),
     }
 }
 
 /// Returns the value if Python allows it as the key of a map.
-pub(super) fn hashable(key: &Value) -> Outcome {
+pub(super) fn require_hashable(key: &Value) -> JinjaResult {
     if key.is_tuple() {
         for part in items(key)? {
             count_visits(1)?;
-            hashable(&part)?;
+            require_hashable(&part)?;
         }
     } else if matches!(key.kind(), ValueKind::Seq | ValueKind::Map) {
-        return Err(expected("a key", key));
+        return Err(type_error("a key", key));
     }
-    defined(key)
+    require_defined(key)
 }
 
 pub(super) fn type_name(value: &Value) -> &'static str {
@@ -169,31 +168,31 @@ pub(super) fn type_name(value: &Value) -> &'static str {
         ValueKind::Bytes => "bytes",
         ValueKind::Seq if value.is_tuple() => "tuple",
         ValueKind::Iterable => "range",
-        _ if is::<List>(value) => "list",
-        _ if is::<Dict>(value) => "dict",
-        _ if is::<Date>(value) => "date",
+        _ if is_object::<List>(value) => "list",
+        _ if is_object::<Dict>(value) => "dict",
+        _ if is_object::<Date>(value) => "date",
         _ => "object",
     }
 }
 
 /// The error for a value of the wrong type, or for an undefined one.
-pub(super) fn expected(what: &str, found: &Value) -> Error {
-    if let Err(undefined) = defined(found) {
+pub(super) fn type_error(what: &str, found: &Value) -> Error {
+    if let Err(undefined) = require_defined(found) {
         return undefined;
     }
-    refuse(format!("expected {what}, but found a value of the type `{}`", type_name(found)))
+    template_error(format!("expected {what}, but found a value of the type `{}`", type_name(found)))
 }
 
 /// A value that must be text already.
-pub(super) fn string(value: &Value) -> Outcome<&str> {
-    value.as_str().ok_or_else(|| expected("text", value))
+pub(super) fn string(value: &Value) -> JinjaResult<&str> {
+    value.as_str().ok_or_else(|| type_error("text", value))
 }
 
-pub(super) fn integer(value: &Value) -> Outcome<i128> {
+pub(super) fn integer(value: &Value) -> JinjaResult<i128> {
     match value.kind() {
         ValueKind::Bool => Ok(value.is_true().into()),
         _ if value.is_integer() => value.clone().try_into(),
-        _ => Err(expected("an integer", value)),
+        _ => Err(type_error("an integer", value)),
     }
 }
 
@@ -205,55 +204,57 @@ pub(super) fn is_float(value: &Value) -> bool {
     value.is_number() && !value.is_integer()
 }
 
-pub(super) fn float(value: &Value) -> Outcome<f64> {
+pub(super) fn float(value: &Value) -> JinjaResult<f64> {
     match value.kind() {
         ValueKind::Bool => Ok(value.is_true().into()),
         ValueKind::Number => value.clone().try_into(),
-        _ => Err(expected("a number", value)),
+        _ => Err(type_error("a number", value)),
     }
 }
 
-pub(super) fn items(value: &Value) -> Outcome<Vec<Value>> {
+pub(super) fn items(value: &Value) -> JinjaResult<Vec<Value>> {
     if let Some(list) = value.downcast_object_ref::<List>() {
         return Ok(list.0.lock().clone());
     }
 
-    match defined(value)?.try_iter() {
+    match require_defined(value)?.try_iter() {
         Ok(items) if !value.is_none() => Ok(items.collect()),
-        _ => Err(expected("a list", value)),
+        _ => Err(type_error("a list", value)),
     }
 }
 
-pub(super) fn members(value: &Value) -> Outcome<Members> {
-    let found = value.downcast_object_ref::<Dict>().ok_or_else(|| expected("a mapping", value))?;
+pub(super) fn members(value: &Value) -> JinjaResult<Members> {
+    let found = value.downcast_object_ref::<Dict>().ok_or_else(|| type_error("a mapping", value))?;
     Ok(found.0.lock().clone())
 }
 
 /// Refuses a size before it is allocated.
-pub(super) fn bounded(bytes: usize) -> Outcome<usize> {
-    if bytes > MAX_OUTPUT { Err(refuse(TOO_LARGE)) } else { Ok(bytes) }
+pub(super) fn check_output_size(bytes: usize) -> JinjaResult<usize> {
+    if bytes > MAX_OUTPUT { Err(template_error(TOO_LARGE)) } else { Ok(bytes) }
 }
 
 /// The size of a value with all that it contains, for work that goes through all of it, such as printing.
 /// Fails if that is too much, as for a list that contains itself.
-pub(super) fn deep_size(value: &Value, depth: usize) -> Outcome<usize> {
+pub(super) fn deep_size(value: &Value, depth: usize) -> JinjaResult<usize> {
     if depth > MAX_RECURSION {
-        return Err(refuse(TOO_LARGE));
+        return Err(template_error(TOO_LARGE));
     }
     count_visits(1)?;
 
     let children = match value.kind() {
         ValueKind::Seq => items(value)?,
-        _ if is::<Dict>(value) => members(value)?.into_iter().flat_map(<[_; 2]>::from).collect(),
-        _ => return bounded(value.as_bytes().map_or(0, <[u8]>::len)),
+        _ if is_object::<Dict>(value) => members(value)?.into_iter().flat_map(<[_; 2]>::from).collect(),
+        _ => return check_output_size(value.as_bytes().map_or(0, <[u8]>::len)),
     };
-    children.iter().try_fold(0, |size, child| bounded(size + ITEM_SIZE + deep_size(child, depth + 1)?))
+    children
+        .iter()
+        .try_fold(0, |size, child| check_output_size(size + ITEM_SIZE + deep_size(child, depth + 1)?))
 }
 
 /// Python's `str`.
-pub(super) fn text(value: &Value) -> Outcome<String> {
-    let value = defined(value)?;
-    if value.kind() == ValueKind::String || is::<Date>(&value) {
+pub(super) fn text(value: &Value) -> JinjaResult<String> {
+    let value = require_defined(value)?;
+    if value.kind() == ValueKind::String || is_object::<Date>(&value) {
         return Ok(value.to_string());
     }
 
@@ -262,9 +263,9 @@ pub(super) fn text(value: &Value) -> Outcome<String> {
 }
 
 /// What `{{ … }}` writes: nothing for none, and tuples as lists.
-pub(super) fn printed(value: &Value) -> Outcome<String> {
+pub(super) fn printed(value: &Value) -> JinjaResult<String> {
     match value.kind() {
-        _ if value.is_none() || is::<Omit>(value) => Ok(String::new()),
+        _ if value.is_none() || is_object::<Omit>(value) => Ok(String::new()),
         ValueKind::Seq | ValueKind::Map => {
             deep_size(value, 0)?;
             repr(value, false)
@@ -273,15 +274,15 @@ pub(super) fn printed(value: &Value) -> Outcome<String> {
     }
 }
 
-fn repr(value: &Value, keeps_tuples: bool) -> Outcome<String> {
+fn repr(value: &Value, keeps_tuples: bool) -> JinjaResult<String> {
     let inner = |item: &Value| repr(item, keeps_tuples);
     Ok(match type_name(value) {
         "NoneType" | "bool" | "int" => value.to_string(),
         "float" => float_text(float(value)?),
         "str" => string_repr(value),
-        "bytes" => return Err(refuse(NOT_TEXT)),
+        "bytes" => return Err(template_error(NOT_TEXT)),
         "list" | "tuple" => {
-            let parts = items(value)?.iter().map(inner).collect::<Outcome<Vec<_>>>()?;
+            let parts = items(value)?.iter().map(inner).collect::<JinjaResult<Vec<_>>>()?;
             match (keeps_tuples && value.is_tuple(), parts.as_slice()) {
                 (true, [only]) => format!("({only},)"),
                 (true, _) => format!("({})", parts.join(", ")),
@@ -295,7 +296,7 @@ fn repr(value: &Value, keeps_tuples: bool) -> Outcome<String> {
             }
             format!("{{{}}}", parts.join(", "))
         }
-        _ => return Err(expected("a value that can be printed", value)),
+        _ => return Err(type_error("a value that can be printed", value)),
     })
 }
 
@@ -330,7 +331,7 @@ pub(super) fn float_text(number: f64) -> String {
 }
 
 /// Text for HTML. What is escaped already stays as it is.
-pub(super) fn escaped(value: &Value) -> Outcome<String> {
+pub(super) fn escaped(value: &Value) -> JinjaResult<String> {
     let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
     let text = text(value)?;
     if value.is_safe() {

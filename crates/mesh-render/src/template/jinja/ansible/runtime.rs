@@ -10,11 +10,11 @@ use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, State, UndefinedBehavior, Value};
 use parking_lot::Mutex;
 
-use super::call::{Arguments, Context, FUEL, own_size, spend};
-use super::filters::Family;
+use super::call::{Arguments, Context, FUEL, charge_bytes, shallow_size};
+use super::filters::BuiltinKind;
 use super::python::{
-    Omit, Outcome, bounded, defined, float, is_float, items, list, missing, printed, refuse, string, tuple,
-    type_name,
+    JinjaResult, Omit, check_output_size, float, is_float, items, list, printed, require_defined, string,
+    template_error, tuple, type_name, undefined_value,
 };
 use super::{changes, methods, operators, stored};
 use crate::template::jinja::extent::measure;
@@ -31,7 +31,7 @@ const MAX_RECURSION: usize = 100;
 pub(super) struct Printer {
     /// The last output of the current macro or block, with its value.
     last: Option<(String, Value)>,
-    /// It has printed empty text, which counts as a part of the output.
+    /// Empty text counts as a part of the output.
     has_empty_text: bool,
 }
 
@@ -62,7 +62,7 @@ impl Printer {
     }
 }
 
-/// It has no loader, and nothing that reads a file, the clock or the environment.
+/// Templates get no loader, and nothing that reads a file, the clock or environment variables.
 pub(super) fn environment<'s>(run: &Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Printer>>) -> Environment<'s> {
     let mut environment = Environment::empty();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
@@ -80,29 +80,29 @@ pub(super) fn environment<'s>(run: &Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Pr
     environment
 }
 
-/// Refuses a new value that is too large or nested too deeply.
-fn checked(value: Value) -> Outcome {
+fn within_limits(value: Value) -> JinjaResult {
     measure(&value)?;
     Ok(value)
 }
 
-/// Adds the filters for literals and variables. An unknown variable becomes a *missing* value with its name,
-/// which passes through members and filters, and is only an error where it is used, as in `defined`.
+/// Adds the filters for literals and variables. An unknown variable becomes an undefined value with its name,
+/// which passes through members and filters, and is only an error where it is used, as in the filter
+/// `defined`.
 fn add_values(environment: &mut Environment<'_>) {
-    environment.add_filter("list", |value: &Value| checked(list(items(value)?)));
-    environment.add_filter("tuple", |value: &Value| checked(tuple(items(value)?)));
-    environment.add_filter("dict", |value: &Value| checked(stored::from_alternating(&items(value)?)?));
-    environment.add_filter("defined", defined);
+    environment.add_filter("list", |value: &Value| within_limits(list(items(value)?)));
+    environment.add_filter("tuple", |value: &Value| within_limits(tuple(items(value)?)));
+    environment.add_filter("dict", |value: &Value| within_limits(stored::from_alternating(&items(value)?)?));
+    environment.add_filter("defined", require_defined);
     environment.add_filter("iterate", items);
-    environment.add_filter(
-        "variable",
-        |value: &Value, name: &str| if value.is_undefined() { missing(name) } else { value.clone() },
-    );
+    environment.add_filter("variable", |value: &Value, name: &str| {
+        if value.is_undefined() { undefined_value(name) } else { value.clone() }
+    });
 }
 
 fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
-    environment
-        .add_function("namespace", |members: Option<ValueOrKwargs>| checked(Namespace::create(members)?));
+    environment.add_function("namespace", |members: Option<ValueOrKwargs>| {
+        within_limits(Namespace::create(members)?)
+    });
 
     let shared = Arc::clone(run);
     environment.add_filter("assign", move |receiver: &Value, name: &str, value: &Value| {
@@ -120,7 +120,7 @@ fn add_operators(environment: &mut Environment<'_>) {
     // Ansible. `path` names the result if it is undefined.
     environment.add_filter("attribute", |parent: &Value, name: &str, path: &str| {
         if methods::exists(parent, name) {
-            return Err(refuse(format!(
+            return Err(template_error(format!(
                 "`{name}` is a method: call it, or write `[\"{name}\"]` to read the key with that name"
             )));
         }
@@ -133,16 +133,16 @@ fn add_operators(environment: &mut Environment<'_>) {
 
     environment.add_filter(
         "operator",
-        |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> Outcome {
+        |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> JinjaResult {
             let result = operators::binary(left, operator, right)?;
             // An operator such as `in` has a small result, but goes through its whole right side.
-            spend(state, own_size(&result).max(right.len().unwrap_or_default()))?;
+            charge_bytes(state, shallow_size(&result).max(right.len().unwrap_or_default()))?;
             Ok(result)
         },
     );
 
     // A chain such as `a < b < c`.
-    environment.add_filter("compare", |first: &Value, steps: Rest<Value>| -> Outcome<bool> {
+    environment.add_filter("compare", |first: &Value, steps: Rest<Value>| -> JinjaResult<bool> {
         let mut left = first;
         for [operator, right] in steps.as_chunks().0 {
             if !operators::binary(left, string(operator)?, right)?.is_true() {
@@ -155,12 +155,12 @@ fn add_operators(environment: &mut Environment<'_>) {
 }
 
 fn add_calls(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Printer>>) {
-    for family in [Family::Filter, Family::Test, Family::Function] {
+    for family in [BuiltinKind::Filter, BuiltinKind::Test, BuiltinKind::Function] {
         let run = Arc::clone(run);
         environment.add_filter(
             family.name(),
             move |state: &State<'_, '_>, input: &Value, name: &str, args: Rest<Value>| {
-                let context = Context { run: &run, spend: &|bytes| spend(state, bytes) };
+                let context = Context { run: &run, charge_bytes: &|bytes| charge_bytes(state, bytes) };
                 family.call(context, name, input, Arguments::read(&args)?)
             },
         );
@@ -170,9 +170,9 @@ fn add_calls(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>, prin
     let printer = Arc::clone(printer);
     environment.add_filter(
         "method",
-        move |state: &mut State<'_, '_>, input: &Value, name: &str, args: Rest<Value>| -> Outcome {
+        move |state: &mut State<'_, '_>, input: &Value, name: &str, args: Rest<Value>| -> JinjaResult {
             let result = methods::call(state, &run, name, input, Arguments::read(&args)?)?;
-            bounded(result.as_bytes().map_or(0, <[u8]>::len))?;
+            check_output_size(result.as_bytes().map_or(0, <[u8]>::len))?;
 
             // The methods of an imported template are macros. A loop's `cycle` only looks like one.
             let is_macro = input.kind() == ValueKind::Map && type_name(input) == "object" && name != "cycle";
@@ -191,26 +191,26 @@ fn add_output(environment: &mut Environment<'_>, run: Arc<Mutex<JinjaRun>>, prin
     });
 
     let shared = Arc::clone(printer);
-    environment.add_filter("captured", move |output: &Value| -> Outcome {
-        bounded(output.as_bytes().map_or(0, <[u8]>::len))?;
+    environment.add_filter("captured", move |output: &Value| -> JinjaResult {
+        check_output_size(output.as_bytes().map_or(0, <[u8]>::len))?;
         Ok(shared.lock().captured(output.clone()))
     });
 
     let shared = Arc::clone(&run);
     environment.set_formatter(move |out, state, value| {
-        shared.lock().budget.count_created(own_size(value))?;
+        shared.lock().budget.count_created(shallow_size(value))?;
         minijinja::escape_formatter(out, state, value)
     });
 
     let shared = Arc::clone(printer);
-    environment.add_filter("print", move |state: &State<'_, '_>, value: &Value| -> Outcome<String> {
+    environment.add_filter("print", move |state: &State<'_, '_>, value: &Value| -> JinjaResult<String> {
         let python_text = text_value(&printed(value)?);
 
         // A template runs twice. The first run gives the file, and `output` returns the text as it is. In the
         // second, it saves the text and returns a numbered mark instead. The marks show where values are in
         // the file, for the check that none of them changes another setting, as a line break could.
         let text = run.lock().output(&python_text)?;
-        spend(state, text.len())?;
+        charge_bytes(state, text.len())?;
 
         // If this is all that a macro or block prints, its result is `value` with its type. The value none
         // doesn't count as output.

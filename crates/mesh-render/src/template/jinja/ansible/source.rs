@@ -105,14 +105,15 @@ pub(super) fn ends_with_raw_tag(text: &str, syntax: &SyntaxConfig) -> bool {
     tag.is_some_and(|(_, words)| words.trim_start_matches(['-', '+']).trim() == "raw")
 }
 
-/// Whether a string in a template has an escape that Python and MiniJinja read differently.
-pub(super) fn has_odd_escape(literal: &str) -> bool {
+/// Finds the escapes that Python and MiniJinja read differently.
+pub(super) fn has_incompatible_escape(literal: &str) -> bool {
     let single = literal.replace(r"\\", "");
     [r"\/", r"\a", r"\v", r"\U", r"\N", "\\\n"].iter().any(|escape| single.contains(escape))
 }
 
-/// Rewrites such a string for MiniJinja. Returns `None` for `\U` and `\N`.
-pub(super) fn with_plain_escapes(literal: &str) -> Option<String> {
+/// Rewrites the escapes of a string so that MiniJinja reads them as Python does. Returns `None` for `\U` and
+/// `\N`.
+pub(super) fn with_compatible_escapes(literal: &str) -> Option<String> {
     let mut parts = Vec::new();
     for part in literal.split(r"\\") {
         if part.contains(r"\U") || part.contains(r"\N") {

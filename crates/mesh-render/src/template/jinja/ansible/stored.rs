@@ -8,17 +8,16 @@ use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::value::{has_jinja, tokens};
 
-use super::python::{Date, Outcome, UndefinedValue, dict, list, refuse};
+use super::python::{Date, JinjaResult, UndefinedValue, dict, list, template_error};
 use crate::template::jinja::MAX_RECURSION;
-use crate::template::jinja::budget::reason;
+use crate::template::jinja::budget::error_text;
 use crate::template::{Placeholder, Value};
 
-/// A value that can't be converted becomes an error where the template reads it. `at` is its index among the
-/// values that the template uses, by which an error names a missing one.
-pub(super) fn convert(at: usize, found: &Placeholder, value: &Value) -> JinjaValue {
+/// A value that can't be converted becomes an error where the template reads it.
+pub(super) fn to_jinja_value(reference_index: usize, found: &Placeholder, value: &Value) -> JinjaValue {
     let path = format!("{}.{}", found.kind, found.name);
     if !value.exists {
-        return JinjaValue::from_object(UndefinedValue { path, reference: Some(at) });
+        return JinjaValue::from_object(UndefinedValue { path, reference: Some(reference_index) });
     }
     let Ok(text) = std::str::from_utf8(value.as_bytes()) else {
         return JinjaValue::from_bytes(value.as_bytes().to_vec());
@@ -32,11 +31,13 @@ pub(super) fn convert(at: usize, found: &Placeholder, value: &Value) -> JinjaVal
     } else {
         Ok(text.into())
     };
-    converted.unwrap_or_else(|error| refuse(format!("`{}`: {}", path.escape_debug(), reason(&error))).into())
+    converted.unwrap_or_else(|error| {
+        template_error(format!("`{}`: {}", path.escape_debug(), error_text(&error))).into()
+    })
 }
 
 /// The JSON must be valid.
-pub(super) fn from_json(json: &str, marks: &[bool]) -> Outcome {
+pub(super) fn from_json(json: &str, marks: &[bool]) -> JinjaResult {
     let mut marks = marks.iter();
     // `items` belongs to the innermost open list or map, and `outer` has the items of those around it.
     let mut outer = Vec::new();
@@ -46,7 +47,7 @@ pub(super) fn from_json(json: &str, marks: &[bool]) -> Outcome {
         match token {
             "," | ":" => {}
             "[" | "{" if outer.len() >= MAX_RECURSION => {
-                return Err(refuse("the value is nested too deeply"));
+                return Err(template_error("the value is nested too deeply"));
             }
             "[" | "{" => outer.push(std::mem::take(&mut items)),
             "]" | "}" => {
@@ -55,8 +56,8 @@ pub(super) fn from_json(json: &str, marks: &[bool]) -> Outcome {
                 items.push(if token == "]" { list(inner) } else { from_alternating(&inner)? });
             }
             _ if token.starts_with('"') => {
-                let text: String =
-                    serde_json::from_str(token).map_err(|_| refuse("a string is not valid Unicode"))?;
+                let text: String = serde_json::from_str(token)
+                    .map_err(|_| template_error("a string is not valid Unicode"))?;
                 let is_marked = marks.next() == Some(&true);
                 items.push(if is_marked { from_yaml(&text)? } else { text.into() });
             }
@@ -69,15 +70,15 @@ pub(super) fn from_json(json: &str, marks: &[bool]) -> Outcome {
         }
     }
 
-    items.pop().ok_or_else(|| refuse("the value is not JSON"))
+    items.pop().ok_or_else(|| template_error("the value is not JSON"))
 }
 
 /// A map from keys and values in turn.
-pub(super) fn from_alternating(items: &[JinjaValue]) -> Outcome {
+pub(super) fn from_alternating(items: &[JinjaValue]) -> JinjaResult {
     dict(items.as_chunks::<2>().0.iter().cloned().map(Into::into))
 }
 
-fn from_yaml(text: &str) -> Outcome {
+fn from_yaml(text: &str) -> JinjaResult {
     Ok(match Scalar::of(text) {
         Scalar::Null => ().into(),
         Scalar::Bool(flag) => flag.into(),
@@ -85,13 +86,13 @@ fn from_yaml(text: &str) -> Outcome {
         Scalar::Float(number) => number.into(),
         Scalar::Date => JinjaValue::from_object(Date(text.to_owned())),
         Scalar::Unsupported => {
-            return Err(refuse(
+            return Err(template_error(
                 "YAML parses this value as a timestamp or a special number, which is not supported: put it in quotes",
             ));
         }
         // Ansible would evaluate it, so taking it for text would silently give another result.
         Scalar::Text if has_jinja(text) => {
-            return Err(refuse(
+            return Err(template_error(
                 "a value cannot contain Jinja syntax: write the rendered result instead, or tag literal text \
                  with `!unsafe`",
             ));

@@ -43,24 +43,24 @@ pub(super) struct Findings {
     pub references: Vec<Placeholder>,
     /// The strings in expressions.
     pub literals: BTreeSet<String>,
-    /// The variables that are set at the current place.
+    /// The variables that are set where the current statement runs.
     pub scope: Vec<String>,
     /// Names, each with the error if nothing in the templates defines it.
     pub unresolved: Vec<(String, JinjaError)>,
     /// The names that are set anywhere, or tested with `default` or `defined`. Values are there as
     /// `kind.name`, and macros also as `name()`.
     pub known: BTreeSet<String>,
-    /// The current place may not be reached.
+    /// A run may skip the statement that is being translated.
     pub is_conditional: bool,
     /// The secrets that are printed without a filter. Their author is warned, because they may need quotes.
-    unfiltered: Vec<Placeholder>,
+    unfiltered_secrets: Vec<Placeholder>,
     depth: usize,
     source_size: usize,
 }
 
 /// Translates one template.
 pub(super) struct Translator<'a> {
-    pub found: &'a mut Findings,
+    pub findings: &'a mut Findings,
     pub name: &'a str,
     source: &'a str,
     templates: &'a Templates,
@@ -89,7 +89,7 @@ impl JinjaTemplate {
         name.clone_into(&mut found.program.main);
         found.program.final_newlines = source::final_newlines(body);
         let mut translator = Translator {
-            found: &mut found,
+            findings: &mut found,
             name,
             source: &source::normalized(body, &syntax),
             templates,
@@ -106,7 +106,7 @@ impl JinjaTemplate {
         }
         translator.finish();
 
-        let Findings { program, mut references, literals, unresolved, known, unfiltered, .. } = found;
+        let Findings { program, mut references, literals, unresolved, known, unfiltered_secrets, .. } = found;
         if let Some((_, error)) = unresolved.into_iter().find(|(name, _)| !known.contains(name)) {
             return Err(error);
         }
@@ -119,7 +119,7 @@ impl JinjaTemplate {
             code: Code::Ansible(Arc::new(program)),
             references,
             literals: Arc::new(literals),
-            unfiltered,
+            unfiltered_secrets,
         })
     }
 }
@@ -127,47 +127,46 @@ impl JinjaTemplate {
 impl<'a> Translator<'a> {
     fn template(&mut self) -> Translated<()> {
         // A template may include itself. This empty entry keeps it from being translated without end.
-        self.found.program.units.insert(self.name.to_owned(), TranslatedTemplate::default());
+        self.findings.program.units.insert(self.name.to_owned(), TranslatedTemplate::default());
 
-        self.found.source_size += self.source.len();
-        if self.found.source_size > MAX_SOURCE {
-            return Err(self.fault_in_line(
+        self.findings.source_size += self.source.len();
+        if self.findings.source_size > MAX_SOURCE {
+            return Err(self.error_in_line(
                 1,
                 "the template and the templates that it includes are larger than \
                 4 MiB in total",
             ));
         }
         check_chains(self.source, self.syntax)
-            .map_err(|error| self.fault_in_line(error.line, &error.what))?;
+            .map_err(|error| self.error_in_line(error.line, &error.what))?;
 
         let root = parse(self.source, self.name, self.syntax.clone()).map_err(|error| {
             let what = format!("{}: {}", error.kind(), error.detail().unwrap_or_default());
-            self.fault_in_line(error.line().unwrap_or(1), &what)
+            self.error_in_line(error.line().unwrap_or(1), &what)
         })?;
         self.statement(&root)
     }
 
-    fn fault_in_line(&self, line: usize, what: &str) -> JinjaError {
-        JinjaError { line: line + self.skipped_lines, ..self.fault(Span::default(), what) }
+    fn error_in_line(&self, line: usize, what: &str) -> JinjaError {
+        JinjaError { line: line + self.skipped_lines, ..self.error_at(Span::default(), what) }
     }
 
     fn finish(self) {
-        self.found.program.units.insert(self.name.to_owned(), self.unit);
+        self.findings.program.units.insert(self.name.to_owned(), self.unit);
     }
 
     pub(super) fn line(&self, span: Span) -> usize {
         usize::from(span.start_line).max(1) + self.skipped_lines
     }
 
-    pub(super) fn fault(&self, span: Span, what: &str) -> JinjaError {
+    pub(super) fn error_at(&self, span: Span, what: &str) -> JinjaError {
         JinjaError {
             template: Some(self.name.to_owned()),
             ..JinjaError::new(self.line(span), escape_bounded(what, 300))
         }
     }
 
-    /// The template from the start of one span to the end of another.
-    pub(super) fn written(&self, from: Span, to: Span) -> &'a str {
+    pub(super) fn source_between(&self, from: Span, to: Span) -> &'a str {
         self.source.get(from.start_offset as usize..to.end_offset as usize).unwrap_or_default()
     }
 
@@ -176,36 +175,36 @@ impl<'a> Translator<'a> {
         span: Span,
         inner: impl FnOnce(&mut Self) -> Translated<T>,
     ) -> Translated<T> {
-        if self.found.depth >= MAX_DEPTH {
-            return Err(self.fault(span, "the template is nested too deeply: split the expression"));
+        if self.findings.depth >= MAX_DEPTH {
+            return Err(self.error_at(span, "the template is nested too deeply: split the expression"));
         }
 
-        self.found.depth += 1;
+        self.findings.depth += 1;
         let result = inner(self);
-        self.found.depth -= 1;
+        self.findings.depth -= 1;
         result
     }
 
     /// Translates a part that a run may not reach, so that its config values are optional.
     pub(crate) fn conditional<T>(&mut self, inner: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = std::mem::replace(&mut self.found.is_conditional, true);
+        let outer = std::mem::replace(&mut self.findings.is_conditional, true);
         let result = inner(self);
-        self.found.is_conditional = outer;
+        self.findings.is_conditional = outer;
         result
     }
 
     /// Like `conditional`, for a part whose variables end with it.
     fn scoped(&mut self, inner: impl FnOnce(&mut Self) -> Translated<()>) -> Translated<()> {
-        let outer = self.found.scope.len();
+        let outer = self.findings.scope.len();
         self.conditional(inner)?;
-        self.found.scope.truncate(outer);
+        self.findings.scope.truncate(outer);
         Ok(())
     }
 
     /// Every tag begins a line of the code, so that the line of an error identifies it.
     fn write(&mut self, [open, close]: [&str; 2], code: &str, span: Span) {
         // For error messages, keep the first line of the original tag without its delimiters.
-        let written = self.written(span, span).lines().next().unwrap_or_default();
+        let written = self.source_between(span, span).lines().next().unwrap_or_default();
         let written = written.split(self.syntax.block_delimiters().1).next().unwrap_or_default();
         let written =
             written.trim_start_matches(self.syntax.variable_delimiters().0).trim_matches([' ', '-']);
@@ -260,7 +259,9 @@ impl<'a> Translator<'a> {
                 self.write(["{{", "}}"], &format!("{value}|print"), node.span());
             }
             Stmt::AutoEscape(node) => {
-                return Err(self.fault(node.span(), "`autoescape` is not supported: use the filter `escape`"));
+                return Err(
+                    self.error_at(node.span(), "`autoescape` is not supported: use the filter `escape`")
+                );
             }
             Stmt::Block(node) => self.block(node)?,
             Stmt::Extends(node) => {
@@ -277,7 +278,7 @@ impl<'a> Translator<'a> {
             Stmt::FromImport(node) => self.import_names(node)?,
             Stmt::Macro(node) => {
                 self.declare(node.name);
-                self.found.known.insert(format!("{}()", node.name));
+                self.findings.known.insert(format!("{}()", node.name));
                 self.scoped(|this| this.callable(&format!("macro {}", node.name), node, ""))?;
                 self.bare_tag("endmacro");
             }
@@ -299,7 +300,7 @@ impl<'a> Translator<'a> {
     fn print(&mut self, expression: &Expr<'_>, span: Span) -> Translated<()> {
         let code = self.expression(expression)?;
         if self.value_name(expression).is_some_and(|(kind, _)| kind == Kind::Secret.name()) {
-            self.found.unfiltered.extend(self.found.references.last().cloned());
+            self.findings.unfiltered_secrets.extend(self.findings.references.last().cloned());
         }
         self.write(["{{", "}}"], &format!("{code}|print"), span);
         Ok(())
@@ -369,10 +370,11 @@ impl<'a> Translator<'a> {
     }
 
     fn block(&mut self, node: &ast::Spanned<ast::Block<'_>>) -> Translated<()> {
-        let head = self.written(node.span(), node.span()).split(self.syntax.block_delimiters().1).next();
+        let head =
+            self.source_between(node.span(), node.span()).split(self.syntax.block_delimiters().1).next();
         // Without `scoped`, Jinja hides the loop's variables from the block. That isn't imitated here.
         if self.is_local("loop") && !head.unwrap_or_default().contains(" scoped") {
-            return Err(self.fault(node.span(), "a block in a loop needs `scoped` after its name"));
+            return Err(self.error_at(node.span(), "a block in a loop needs `scoped` after its name"));
         }
 
         if node.required {
@@ -412,8 +414,8 @@ impl<'a> Translator<'a> {
     }
 
     fn declare(&mut self, name: &str) {
-        self.found.scope.push(name.to_owned());
-        self.found.known.insert(name.to_owned());
+        self.findings.scope.push(name.to_owned());
+        self.findings.known.insert(name.to_owned());
     }
 
     fn assign(&mut self, target: &Expr<'_>, value: &str, span: Span) {
@@ -466,9 +468,9 @@ impl<'a> Translator<'a> {
         let template = self.imported_template(&node.expr, node.span())?;
         let mut names = Vec::new();
         for (name, alias) in &node.names {
-            let written = self.written(name.span(), name.span());
-            if !self.found.known.contains(written) {
-                return Err(self.fault(name.span(), &format!("{template} does not define `{written}`")));
+            let written = self.source_between(name.span(), name.span());
+            if !self.findings.known.contains(written) {
+                return Err(self.error_at(name.span(), &format!("{template} does not define `{written}`")));
             }
             names.push(format!("{written} as {}", self.target(alias.as_ref().unwrap_or(name))));
         }
@@ -477,8 +479,8 @@ impl<'a> Translator<'a> {
     }
 
     fn include(&mut self, node: &ast::Spanned<ast::Include<'_>>) -> Translated<()> {
-        if self.written(node.span(), node.span()).split_whitespace().any(|word| word == "without") {
-            return Err(self.fault(node.span(), "`without context` is not supported: remove it"));
+        if self.source_between(node.span(), node.span()).split_whitespace().any(|word| word == "without") {
+            return Err(self.error_at(node.span(), "`without context` is not supported: remove it"));
         }
 
         let name = if node.ignore_missing {
@@ -499,28 +501,28 @@ impl<'a> Translator<'a> {
     /// take its defaults there and the real values here. Such an import is refused.
     fn imported_template(&mut self, name: &Expr<'_>, span: Span) -> Translated {
         let template = self.required_template(name)?;
-        let has_context = self.written(span, span).split_whitespace().any(|word| word == "with");
+        let has_context = self.source_between(span, span).split_whitespace().any(|word| word == "with");
 
-        let Findings { references, program, known, .. } = &*self.found;
-        let has_default = references.iter().zip(&program.referrers).any(|(found, referrer)| {
+        let Findings { references, program, known, .. } = &*self.findings;
+        let has_default = references.iter().zip(&program.reference_templates).any(|(found, referrer)| {
             json_string(referrer) == template && known.contains(&format!("{}.{}", found.kind, found.name))
         });
         if has_default && !has_context {
-            return Err(self.fault(span, &format!("add `with context`, because {template} reads values")));
+            return Err(self.error_at(span, &format!("add `with context`, because {template} reads values")));
         }
         Ok(template)
     }
 
     fn required_template(&mut self, name: &Expr<'_>) -> Translated {
-        let what = format!("the module has no template {}", self.written(name.span(), name.span()));
-        self.other_template(name)?.ok_or_else(|| self.fault(name.span(), &what))
+        let what = format!("the module has no template {}", self.source_between(name.span(), name.span()));
+        self.other_template(name)?.ok_or_else(|| self.error_at(name.span(), &what))
     }
 
     /// Translates the template with this name, or the first one of a list that exists. Returns its name as
     /// code.
     fn other_template(&mut self, name: &Expr<'_>) -> Translated<Option<String>> {
         let Some(constant) = constant_value(name) else {
-            return Err(self.fault(
+            return Err(self.error_at(
                 name.span(),
                 "the name of a template must be a literal: use `if` to choose between several templates",
             ));
@@ -532,7 +534,7 @@ impl<'a> Translator<'a> {
 
         // A name may be relative to the archive, to the Ansible role whose `templates/` that was, or to the
         // directory of the main template.
-        let directory = self.found.program.main.rsplit_once('/').unwrap_or_default().0;
+        let directory = self.findings.program.main.rsplit_once('/').unwrap_or_default().0;
         let mut paths = choices.iter().map(|name| name.trim_start_matches("./")).flat_map(|name| {
             [name.to_owned(), name.trim_start_matches("templates/").to_owned(), format!("{directory}/{name}")]
         });
@@ -541,10 +543,10 @@ impl<'a> Translator<'a> {
             return Ok(None);
         };
 
-        if !self.found.program.units.contains_key(path) {
+        if !self.findings.program.units.contains_key(path) {
             let text = utf8(bytes).map_err(|error| JinjaError { template: Some(path.clone()), ..error })?;
             let mut translator = Translator {
-                found: self.found,
+                findings: self.findings,
                 name: path,
                 source: &source::normalized(text, self.syntax),
                 templates,

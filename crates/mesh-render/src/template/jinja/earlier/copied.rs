@@ -9,7 +9,7 @@ use minijinja::{Error, Value};
 
 use crate::template::jinja::budget::count_visits;
 use crate::template::jinja::extent::RecordedExtent;
-use crate::template::jinja::refuse;
+use crate::template::jinja::template_error;
 
 /// Copies cost no fuel, because their originals cost none. This limits those that exist at the same time.
 // limit: a Jinja template with the rules of 0.2.0: {bytes} at one time for the results of joining, repeating and slicing lists
@@ -29,7 +29,9 @@ impl CopiedSequence {
     /// `size` is the result of measuring `lazy`.
     pub(super) fn new(lazy: &Value, size: usize, total: &Arc<AtomicUsize>) -> Result<Self, Error> {
         if total.load(Ordering::Relaxed) + size > MAX_COPIED_BYTES {
-            return Err(refuse("the lists that the template creates are larger than 256 MiB in total"));
+            return Err(template_error(
+                "the lists that the template creates are larger than 256 MiB in total",
+            ));
         }
 
         let items: Vec<_> = lazy.try_iter()?.collect();

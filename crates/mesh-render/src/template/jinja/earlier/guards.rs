@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::values::{RunValues, check_iterated, is_lazy};
 use crate::template::jinja::budget::{check_map_arguments, count_visits};
 use crate::template::jinja::check_text;
-use crate::template::jinja::extent::{measure, walk};
+use crate::template::jinja::extent::{measure, measure_by_walking};
 use crate::template::jinja::fields::check_fields;
 use crate::template::jinja::lazy::range;
 use crate::template::jinja::namespace::Namespace;
@@ -21,16 +21,17 @@ use crate::template::jinja::namespace::Namespace;
 /// One for each step, and for each 64 bytes that a template creates.
 // limit: a Jinja template with the rules of 0.2.0: {} steps
 const FUEL: u64 = 1_000_000;
-/// The guards add about one step to each step of a template. They enforce `FUEL` without their own.
+/// The guards add about one step to each step of a template. They subtract their own steps when they enforce
+/// `FUEL`.
 const FUEL_WITH_GUARDS: u64 = 3 * FUEL;
 
-/// The filters that replace a lazy value: any one, the result of `+`, and that of `items`.
-pub(super) const COPY: &str = "guard:copy";
-pub(super) const SUM: &str = "guard:sum";
-pub(super) const VIEW: &str = "guard:view";
+/// The filters that replace a lazy value.
+pub(super) const COPY_LAZY: &str = "guard:copy";
+pub(super) const WRAP_SUM: &str = "guard:sum";
+pub(super) const WRAP_MAP_VIEW: &str = "guard:view";
 /// The test in place of an assignment to a member, and the filter in place of `loop.changed`.
 pub(super) const ASSIGN: &str = "guard:assign";
-pub(super) const CHANGED: &str = "guard:changed";
+pub(super) const LOOP_CHANGED: &str = "guard:changed";
 /// The filter that only keeps MiniJinja from computing a product in advance. It is never called.
 pub(super) const OPERAND: &str = "__operand";
 
@@ -86,7 +87,7 @@ impl Guard {
         }
     }
 
-    /// What the instructions for one call cost.
+    /// The fuel that the inserted instructions use for one call.
     const fn fuel(self) -> u64 {
         match self {
             Self::Built | Self::Sorted | Self::Iterated | Self::Iteration => 1,
@@ -101,7 +102,7 @@ impl Guard {
 #[derive(Default)]
 struct Guards {
     values: RunValues,
-    own_fuel: u64,
+    guard_fuel: u64,
     /// The operands of the current operator.
     left: Value,
     right: Value,
@@ -109,14 +110,14 @@ struct Guards {
 
 impl Guards {
     fn run(&mut self, guard: Guard, state: &State<'_, '_>, value: &Value) -> Result<bool, Error> {
-        self.check_fuel(state, guard.fuel())?;
+        self.charge_guard_fuel(state, guard.fuel())?;
 
         match guard {
             Guard::Computed if is_lazy(value) => {
-                self.own_fuel += 1;
+                self.guard_fuel += 1;
                 return Ok(true);
             }
-            Guard::Built | Guard::Computed => self.values.admit(value)?,
+            Guard::Built | Guard::Computed => self.values.check_and_watch(value)?,
             Guard::Sorted => count_visits(measure(value)?.items)?,
             Guard::Iterated => check_iterated(value)?,
             Guard::Iteration | Guard::Ended => self.values.check_stored_loops()?,
@@ -131,17 +132,17 @@ impl Guards {
         Ok(false)
     }
 
-    fn check_fuel(&mut self, state: &State<'_, '_>, own_steps: u64) -> Result<(), Error> {
-        self.own_fuel += own_steps;
+    fn charge_guard_fuel(&mut self, state: &State<'_, '_>, own_steps: u64) -> Result<(), Error> {
+        self.guard_fuel += own_steps;
         let (consumed, _) = state.fuel_levels().unwrap_or_default();
-        if consumed > FUEL + self.own_fuel {
+        if consumed > FUEL + self.guard_fuel {
             return Err(ErrorKind::OutOfFuel.into());
         }
         Ok(())
     }
 
-    fn sum(&mut self, lazy: &Value) -> Result<Value, Error> {
-        self.values.sum(&self.left, &self.right, lazy)
+    fn wrap_sum(&mut self, lazy: &Value) -> Result<Value, Error> {
+        self.values.wrap_sum(&self.left, &self.right, lazy)
     }
 }
 
@@ -186,16 +187,16 @@ pub(super) fn add_guards(environment: &mut Environment<'_>) {
 /// Adds what `instrument` calls to replace a value or an instruction.
 fn add_replacements(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards>>) {
     let shared = Arc::clone(guards);
-    environment.add_filter(COPY, move |lazy: &Value| shared.lock().values.copy(lazy));
+    environment.add_filter(COPY_LAZY, move |lazy: &Value| shared.lock().values.copy_lazy(lazy));
 
     let shared = Arc::clone(guards);
-    environment.add_filter(SUM, move |lazy: &Value| shared.lock().sum(lazy));
+    environment.add_filter(WRAP_SUM, move |lazy: &Value| shared.lock().wrap_sum(lazy));
 
     let shared = Arc::clone(guards);
-    environment.add_filter(VIEW, move |state: &State<'_, '_>, map: &Value, lazy: &Value| {
+    environment.add_filter(WRAP_MAP_VIEW, move |state: &State<'_, '_>, map: &Value, lazy: &Value| {
         let mut guards = shared.lock();
-        guards.check_fuel(state, 1)?;
-        guards.values.view(map, lazy)
+        guards.charge_guard_fuel(state, 1)?;
+        guards.values.wrap_map_view(map, lazy)
     });
 
     let shared = Arc::clone(guards);
@@ -203,16 +204,16 @@ fn add_replacements(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards
         ASSIGN,
         move |state: &State<'_, '_>, value: &Value, receiver: &Value, name: &str| {
             let mut guards = shared.lock();
-            guards.check_fuel(state, 1)?;
+            guards.charge_guard_fuel(state, 1)?;
             guards.values.assign(receiver, name, value).map(|()| true)
         },
     );
 
     environment.add_filter(
-        CHANGED,
+        LOOP_CHANGED,
         |state: &mut State<'_, '_>, receiver: &Value, args: Rest<ValueOrKwargs>| {
             let args = args.into_values();
-            walk(&args.iter().cloned().collect::<Value>())?;
+            measure_by_walking(&args.iter().cloned().collect::<Value>())?;
             receiver.call_method(state, "changed", &args)
         },
     );
@@ -274,8 +275,9 @@ fn replace_filters(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards>
         let results = map.call(state, &args)?;
 
         let mut guards = shared.lock();
-        let copied =
-            results.try_iter()?.map(|item| if is_lazy(&item) { guards.values.copy(&item) } else { Ok(item) });
+        let copied = results
+            .try_iter()?
+            .map(|item| if is_lazy(&item) { guards.values.copy_lazy(&item) } else { Ok(item) });
         copied.collect::<Result<Vec<_>, Error>>()
     });
 }

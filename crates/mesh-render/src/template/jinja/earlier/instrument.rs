@@ -7,7 +7,7 @@ use minijinja::Value;
 use minijinja::machinery::{Instruction, Instructions, Token, tokenize};
 use minijinja::syntax::SyntaxConfig;
 
-use super::guards::{ASSIGN, CHANGED, COPY, Guard, OPERAND, SUM, VIEW};
+use super::guards::{ASSIGN, COPY_LAZY, Guard, LOOP_CHANGED, OPERAND, WRAP_MAP_VIEW, WRAP_SUM};
 
 /// Tells MiniJinja to look a filter or test up by its name each time.
 const UNCACHED: u8 = u8::MAX;
@@ -94,15 +94,15 @@ fn expand<'s>(instruction: &Instruction<'s>, position: u32) -> Vec<Instruction<'
     match instruction {
         ApplyFilter(OPERAND, ..) => Vec::new(),
         ApplyFilter("items", Some(1), _) => {
-            vec![DupTop, instruction.clone(), ApplyFilter(VIEW, Some(2), UNCACHED)]
+            vec![DupTop, instruction.clone(), ApplyFilter(WRAP_MAP_VIEW, Some(2), UNCACHED)]
         }
         ApplyFilter("dictsort" | "groupby" | "max" | "min" | "sort" | "unique", ..) => {
-            [original, replace_lazy(COPY, position + 1), guard(Guard::Sorted)].concat()
+            [original, replace_lazy(COPY_LAZY, position + 1), guard(Guard::Sorted)].concat()
         }
         ApplyFilter(..) | Instruction::Mul | Instruction::Slice => {
-            [original, replace_lazy(COPY, position + 1)].concat()
+            [original, replace_lazy(COPY_LAZY, position + 1)].concat()
         }
-        Instruction::CallMethod("changed", count) => vec![ApplyFilter(CHANGED, *count, UNCACHED)],
+        Instruction::CallMethod("changed", count) => vec![ApplyFilter(LOOP_CHANGED, *count, UNCACHED)],
         Instruction::BuildList(_)
         | Instruction::BuildTuple(_)
         | Instruction::BuildMap(_)
@@ -112,7 +112,7 @@ fn expand<'s>(instruction: &Instruction<'s>, position: u32) -> Vec<Instruction<'
         // Numbers and texts take the last instruction, which needs no guard.
         Instruction::Add => {
             let operands = guard_operands(Guard::Added, position + 14);
-            let result = replace_lazy(SUM, position + 9);
+            let result = replace_lazy(WRAP_SUM, position + 9);
             [operands, original.clone(), result, vec![Jump(position + 15)], original].concat()
         }
         // A link of a chain of comparisons may be an `in`.
@@ -154,9 +154,10 @@ fn replace_lazy(filter: &str, position: u32) -> Vec<Instruction<'_>> {
     vec![DupTop, call(Guard::Computed), JumpIfFalse(position + 4), ApplyFilter(filter, Some(1), UNCACHED)]
 }
 
-/// Eight instructions that show both operands to the guards, or jump to `scalar` if the right one is that.
-fn guard_operands<'s>(left: Guard, scalar: u32) -> Vec<Instruction<'s>> {
+/// Eight instructions that show both operands to the guards, or jump to `scalar_target` if the right operand
+/// is a scalar.
+fn guard_operands<'s>(left: Guard, scalar_target: u32) -> Vec<Instruction<'s>> {
     use Instruction::{DiscardTop, DupTop, JumpIfFalse, Swap};
 
-    vec![DupTop, call(Guard::Right), JumpIfFalse(scalar), Swap, DupTop, call(left), DiscardTop, Swap]
+    vec![DupTop, call(Guard::Right), JumpIfFalse(scalar_target), Swap, DupTop, call(left), DiscardTop, Swap]
 }

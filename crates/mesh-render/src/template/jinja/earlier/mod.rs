@@ -23,19 +23,19 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
 use self::copied::CopiedSequence;
-use super::budget::reason;
+use super::budget::error_text;
 use super::extent::RecordedExtent;
 use super::stack::{check_chains, with_large_stack};
 use super::{
-    Code, JinjaError, JinjaRun, JinjaTemplate, MAX_INDENT, MAX_RECURSION, NOT_TEXT, refuse, text_value,
-    to_stored, utf8,
+    Code, JinjaError, JinjaRun, JinjaTemplate, MAX_INDENT, MAX_RECURSION, NOT_TEXT, template_error,
+    text_value, to_placeholder_value, utf8,
 };
-use crate::template::{Inserted, Placeholder, Value, ValueFilter};
+use crate::template::{InsertedValue, Placeholder, Value, ValueFilter};
 
 // limit: a Jinja template with the rules of 0.2.0: {} bytes that it creates count as a step
 const BYTES_PER_FUEL: usize = 64;
 
-/// As Ansible has it: a block takes its line break with it.
+/// As in Ansible, the line break after a block tag is removed.
 fn syntax() -> SyntaxConfig {
     SyntaxConfig::builder().trim_blocks(true).keep_trailing_newline(true).build().unwrap_or_default()
 }
@@ -174,12 +174,12 @@ impl JinjaTemplate {
         let scanner = ReferenceScanner { tokens: &tokens, free: free.into_iter().collect() };
 
         let mut references: Vec<Placeholder> = Vec::new();
-        let mut unfiltered = Vec::new();
+        let mut unfiltered_secrets = Vec::new();
         for (at, line) in lines.into_iter().enumerate() {
             let Some(found) = scanner.scan(&environment, at, line)? else { continue };
             // The author is warned of these, because some secrets need a filter that quotes them.
             if found.is_printed_directly && found.placeholder.kind == Kind::Secret.name() {
-                unfiltered.push(found.placeholder.clone());
+                unfiltered_secrets.push(found.placeholder.clone());
             }
             references.push(found.placeholder);
         }
@@ -192,7 +192,7 @@ impl JinjaTemplate {
         }
 
         let literals = Arc::new(tokens.iter().filter_map(literal).map(str::to_owned).collect());
-        Ok(Self { code: Code::Earlier(code.as_str().into()), references, literals, unfiltered })
+        Ok(Self { code: Code::Earlier(code.as_str().into()), references, literals, unfiltered_secrets })
     }
 
     pub(super) fn run_earlier(
@@ -214,7 +214,7 @@ impl JinjaTemplate {
         );
 
         render(&environment(run), source, context)
-            .map_err(|error| JinjaError::new(error.line().unwrap_or(1), reason(&error)))
+            .map_err(|error| JinjaError::new(error.line().unwrap_or(1), error_text(&error)))
     }
 }
 
@@ -288,7 +288,7 @@ fn from_stored(value: &Value, is_list: bool) -> JinjaValue {
         .unwrap_or_else(|| text.into())
 }
 
-/// The filter `indent`. It notes its input, so that a later check can compare a secret with what a program
+/// The filter `indent`. It records its input, so that a later check can compare a secret with what a program
 /// would read from the file.
 fn indent(
     run: &Mutex<JinjaRun>,
@@ -297,8 +297,8 @@ fn indent(
     width: usize,
     indents_first: bool,
 ) -> Result<String, Error> {
-    let meant = to_stored(value)?;
-    let text = std::str::from_utf8(meant.as_bytes()).map_err(|_| refuse(NOT_TEXT))?;
+    let intended = to_placeholder_value(value)?;
+    let text = std::str::from_utf8(intended.as_bytes()).map_err(|_| template_error(NOT_TEXT))?;
     state.consume_fuel(u64::try_from(text.lines().count() * width / BYTES_PER_FUEL).unwrap_or(u64::MAX))?;
 
     let prefix = " ".repeat(width);
@@ -315,11 +315,16 @@ fn indent(
     }
 
     let written = text_value(&out);
-    let inserted = Inserted { meant: meant.clone(), written, filter: None, around: [first, String::new()] };
-    run.lock().note_filter(text.as_bytes(), inserted)
+    let inserted = InsertedValue {
+        intended: intended.clone(),
+        written,
+        filter: None,
+        delimiters: [first, String::new()],
+    };
+    run.lock().record_filter_result(text.as_bytes(), inserted)
 }
 
-/// It has no loader, and no function that reads a file or the environment.
+/// Templates get no loader, and no function that reads a file or environment variables.
 fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
     let mut environment = Environment::new();
     environment.set_syntax(syntax());
@@ -337,7 +342,7 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
     }
     environment.add_filter("b64decode", |text: &str| {
         let bytes = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, text.trim())
-            .map_err(|_| refuse("a value is not base64"))?;
+            .map_err(|_| template_error("a value is not base64"))?;
         Ok::<_, Error>(from_stored(&Value::bytes(bytes), false))
     });
 
@@ -362,7 +367,7 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
         if value.is_undefined() {
             return Ok(());
         }
-        let text = shared.lock().output(&to_stored(value)?)?;
+        let text = shared.lock().output(&to_placeholder_value(value)?)?;
         Ok(out.write_str(&text)?)
     });
     environment

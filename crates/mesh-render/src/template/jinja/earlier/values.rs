@@ -20,8 +20,10 @@ use minijinja::{Error, ErrorKind, Value};
 
 use super::copied::CopiedSequence;
 use crate::template::jinja::budget::{count_visits, is_library_type};
-use crate::template::jinja::extent::{Extent, forget_namespaces, measure, record, recorded, walk};
-use crate::template::jinja::lazy::{LazySequence, MAX_SUMMANDS, SequenceSource, summands};
+use crate::template::jinja::extent::{
+    Extent, invalidate_extents_with_namespaces, measure, measure_by_walking, record, recorded,
+};
+use crate::template::jinja::lazy::{LazySequence, MAX_SUMMANDS, SequenceSource, summand_count};
 use crate::template::jinja::namespace::Namespace;
 
 #[derive(Default)]
@@ -43,11 +45,10 @@ impl Drop for RunValues {
 }
 
 impl RunValues {
-    /// Checks a value that may be new.
-    pub(super) fn admit(&mut self, value: &Value) -> Result<(), Error> {
-        let is_admitted = recorded(value).is_some();
+    pub(super) fn check_and_watch(&mut self, value: &Value) -> Result<(), Error> {
+        let is_already_measured = recorded(value).is_some();
         let extent = measure(value)?;
-        if !is_admitted {
+        if !is_already_measured {
             self.watch(value, extent);
         }
         Ok(())
@@ -64,7 +65,7 @@ impl RunValues {
         }
     }
 
-    /// Call this when a loop has gone on, or a namespace has grown.
+    /// Must be called when a loop has advanced, or a namespace has grown.
     pub(crate) fn check_stored_loops(&self) -> Result<(), Error> {
         // No loop can run over a namespace that is not a part of another value.
         if self.watched.is_empty() {
@@ -72,7 +73,7 @@ impl RunValues {
         }
 
         for ((_, name), namespace) in &self.stored_loops {
-            walk(&namespace.get_attr(name)?)?;
+            measure_by_walking(&namespace.get_attr(name)?)?;
         }
         Ok(())
     }
@@ -102,7 +103,7 @@ impl RunValues {
 
     fn check_grown(&mut self, namespace: &Value, is_contained: bool) -> Result<(), Error> {
         if is_contained {
-            forget_namespaces();
+            invalidate_extents_with_namespaces();
             for watched in &self.watched {
                 measure(watched)?;
             }
@@ -113,7 +114,7 @@ impl RunValues {
         self.check_stored_loops()
     }
 
-    pub(super) fn copy(&mut self, lazy: &Value) -> Result<Value, Error> {
+    pub(super) fn copy_lazy(&mut self, lazy: &Value) -> Result<Value, Error> {
         let extent = measure(lazy)?;
 
         let copy = if lazy.kind() == ValueKind::Map {
@@ -121,13 +122,13 @@ impl RunValues {
         } else {
             Value::from_object(CopiedSequence::new(lazy, extent.size, &self.copied_bytes)?)
         };
-        self.admit_with(copy, extent)
+        self.check_and_watch_with_extent(copy, extent)
     }
 
-    /// Takes the lazy result of `left + right`.
-    pub(super) fn sum(&mut self, left: &Value, right: &Value, lazy: &Value) -> Result<Value, Error> {
+    /// `lazy` is the result of `left + right`.
+    pub(super) fn wrap_sum(&mut self, left: &Value, right: &Value, lazy: &Value) -> Result<Value, Error> {
         let extent = measure(left)?.joined(measure(right)?);
-        let count = summands(left) + summands(right);
+        let count = summand_count(left) + summand_count(right);
 
         let sum = if count <= MAX_SUMMANDS {
             LazySequence::wrap(lazy, SequenceSource::Sum(count))
@@ -137,11 +138,11 @@ impl RunValues {
         if extent.namespaces > 0 {
             self.end_watch_of_summands([left, right])?;
         }
-        self.admit_with(sum, extent)
+        self.check_and_watch_with_extent(sum, extent)
     }
 
-    /// A sum has all items of its operands, so it is enough to watch the sum. Only the result of `items` can
-    /// get others.
+    /// A sum has all items of its operands, so it is enough to watch the sum. The exception is the result of
+    /// `items`, which can gain items later.
     fn end_watch_of_summands(&mut self, operands: [&Value; 2]) -> Result<(), Error> {
         count_visits(self.watched.len())?;
 
@@ -154,15 +155,14 @@ impl RunValues {
         Ok(())
     }
 
-    /// Takes the lazy result of `map | items`.
-    pub(super) fn view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
+    /// `lazy` is the result of `map | items`.
+    pub(super) fn wrap_map_view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
         let view = LazySequence::wrap(lazy, SequenceSource::Map(map.clone()));
-        self.admit(&view)?;
+        self.check_and_watch(&view)?;
         Ok(view)
     }
 
-    /// Checks a new value whose extent is known.
-    fn admit_with(&mut self, value: Value, extent: Extent) -> Result<Value, Error> {
+    fn check_and_watch_with_extent(&mut self, value: Value, extent: Extent) -> Result<Value, Error> {
         record(&value, extent);
         measure(&value)?;
         self.watch(&value, extent);
@@ -173,7 +173,7 @@ impl RunValues {
 /// Checks what a loop is about to run over.
 pub(super) fn check_iterated(items: &Value) -> Result<(), Error> {
     if measure(items)?.has_loop {
-        walk(items)?;
+        measure_by_walking(items)?;
     }
     Ok(())
 }

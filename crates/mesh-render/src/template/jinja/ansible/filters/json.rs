@@ -1,9 +1,6 @@
 //! The filters that write and read JSON.
 //!
 //! They write the layout of Python's `json.dumps`, so that a template gives the same bytes as in Ansible.
-//!
-//! To check that a program reads secrets unchanged, a template runs again with numbers in place of its outputs.
-//! `without_marks` puts their text back into a filter's input, and `record_encoding` records what the JSON was made from.
 
 use std::fmt::Write as _;
 
@@ -13,7 +10,10 @@ use quartermaster_mesh_proto::value::Json;
 
 use super::encodings::{record_encoding, without_marks};
 use super::operators::sorted;
-use super::python::{Outcome, bounded, deep_size, expected, items, members, refuse, string, text, type_name};
+use super::python::{
+    JinjaResult, check_output_size, deep_size, items, members, string, template_error, text, type_error,
+    type_name,
+};
 use super::{Builtin, Call};
 use crate::template::jinja::ansible::stored::from_json;
 
@@ -22,8 +22,9 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("to_nice_json", "indent sort_keys ensure_ascii", dump),
     Builtin("tojson", "indent", |call| Ok(Value::from_safe_string(dump(call)?.to_string()))),
     Builtin("from_json", "", |call| {
-        let json = Json::read(string(&without_marks(call))?).ok_or_else(|| refuse("the text is not JSON"))?;
-        call.with_new_levels(from_json(json.get(), &[])?)
+        let json = Json::read(string(&without_marks(call))?)
+            .ok_or_else(|| template_error("the text is not JSON"))?;
+        call.charge_all_levels(from_json(json.get(), &[])?)
     }),
 ];
 
@@ -40,14 +41,14 @@ struct JsonWriter {
 }
 
 /// Fails if a part of the value is undefined, or has no form in JSON.
-pub(super) fn check(value: &Value) -> Outcome<()> {
+pub(super) fn check(value: &Value) -> JinjaResult<()> {
     deep_size(value, 0)?;
     JsonWriter::default().value(value, 0)
 }
 
 /// Implements three filters, each with the defaults of its original. `to_json` and `to_nice_json` are
 /// Ansible's. `tojson` is Jinja's own, which also escapes the characters that are special in HTML.
-fn dump(call: &Call<'_>) -> Outcome {
+fn dump(call: &Call<'_>) -> JinjaResult {
     let is_nice = call.name == "to_nice_json";
     let indent = match call.value_or("indent", is_nice.then_some(4)) {
         indent if indent.is_none() => None,
@@ -75,12 +76,11 @@ fn dump(call: &Call<'_>) -> Outcome {
     let input = without_marks(call);
     deep_size(&input, 0)?;
     writer.value(&input, 0)?;
-    // The last argument is what the filter puts before and after a string.
     record_encoding(call, &input, &writer.out, Some(Format::Json), ["\""; 2])
 }
 
 impl JsonWriter {
-    fn value(&mut self, value: &Value, depth: usize) -> Outcome<()> {
+    fn value(&mut self, value: &Value, depth: usize) -> JinjaResult<()> {
         match type_name(value) {
             "str" | "Markup" | "date" => self.string(&text(value)?),
             "list" | "tuple" => {
@@ -103,7 +103,7 @@ impl JsonWriter {
         [open, close]: [char; 2],
         entries: impl Iterator<Item = (Option<Value>, Value)>,
         depth: usize,
-    ) -> Outcome<()> {
+    ) -> JinjaResult<()> {
         self.out.push(open);
         let mut is_empty = true;
         for (key, item) in entries {
@@ -127,11 +127,11 @@ impl JsonWriter {
         Ok(())
     }
 
-    fn new_line(&mut self, depth: usize) -> Outcome<()> {
+    fn new_line(&mut self, depth: usize) -> JinjaResult<()> {
         if let Some(indent) = &self.indent {
             self.out.extend(["\n", &indent.repeat(depth)]);
         }
-        bounded(self.out.len()).map(drop)
+        check_output_size(self.out.len()).map(drop)
     }
 
     fn string(&mut self, text: &str) {
@@ -149,11 +149,11 @@ impl JsonWriter {
 }
 
 /// The text of a scalar in JSON and YAML, without quotes.
-pub(super) fn scalar(value: &Value) -> Outcome<String> {
+pub(super) fn scalar(value: &Value) -> JinjaResult<String> {
     match type_name(value) {
         "NoneType" => Ok("null".to_owned()),
         "bool" => Ok(value.is_true().to_string()),
         "int" | "float" | "str" | "date" | "bytes" => text(value),
-        _ => Err(expected("text, a number, a list or a mapping", value)),
+        _ => Err(type_error("text, a number, a list or a mapping", value)),
     }
 }

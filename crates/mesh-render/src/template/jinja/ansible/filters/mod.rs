@@ -1,10 +1,7 @@
 //! The filters, tests and functions of Jinja and Ansible. Each file has a table of them.
 //!
-//! A row is a [`Builtin`]: its names, its parameters and its function. [`Family`] finds one by name, both
-//! when a template is checked and when it runs.
-//!
-//! Names and parameters are separated by spaces. The parameter `*` takes further arguments, and `**` those with
-//! other names.
+//! A row is a [`Builtin`]: its names, its parameters and its function. [`BuiltinKind`] finds one by name,
+//! both when a template is checked and when it runs.
 
 mod encodings;
 mod json;
@@ -21,13 +18,13 @@ use std::sync::LazyLock;
 
 use minijinja::Value;
 
-use super::call::{Arguments, Builtin, Call, Context, own_size};
-use super::python::{Outcome, UndefinedValue, defined, is, refuse, type_name};
+use super::call::{Arguments, Builtin, Call, Context, shallow_size};
+use super::python::{JinjaResult, UndefinedValue, is_object, require_defined, template_error, type_name};
 use super::{equality, operators, python};
 use crate::template::ValueFilter;
 
 #[derive(Clone, Copy)]
-pub(super) enum Family {
+pub(super) enum BuiltinKind {
     Filter,
     Test,
     Function,
@@ -37,14 +34,15 @@ type Index = BTreeMap<&'static str, Builtin>;
 
 const GENERAL: &[Builtin] = &[
     Builtin("default d", "default_value boolean", |call| {
-        let is_unset = is::<UndefinedValue>(call.input) || (call.flag("boolean") && !call.input.is_true());
+        let is_unset =
+            is_object::<UndefinedValue>(call.input) || (call.flag("boolean") && !call.input.is_true());
         Ok(if is_unset { call.value_or("default_value", "") } else { call.input.clone() })
     }),
-    Builtin("mandatory", "msg", |call| defined(call.input)),
+    Builtin("mandatory", "msg", |call| require_defined(call.input)),
     Builtin("ternary", "true_val false_val none_val", |call| match call.get("none_val") {
-        _ if is::<UndefinedValue>(call.input) => Ok(call.input.clone()),
+        _ if is_object::<UndefinedValue>(call.input) => Ok(call.input.clone()),
         Some(value) if call.input.is_none() => Ok(value.clone()),
-        _ => call.need(if call.input.is_true() { "true_val" } else { "false_val" }).cloned(),
+        _ => call.required_argument(if call.input.is_true() { "true_val" } else { "false_val" }).cloned(),
     }),
     Builtin("bool", "", |call| {
         let is_true = match call.input.as_str() {
@@ -67,7 +65,7 @@ fn index(tables: &[&[Builtin]]) -> Index {
     all.flat_map(|builtin| builtin.names().map(|name| (name, *builtin))).collect()
 }
 
-impl Family {
+impl BuiltinKind {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Filter => "filter",
@@ -92,7 +90,7 @@ impl Family {
 
             // The filters of plain placeholders work too, unless Ansible has one with the same name.
             for (name, _) in ValueFilter::all() {
-                all.entry(name).or_insert(Builtin(name, "", encodings::of_placeholders));
+                all.entry(name).or_insert(Builtin(name, "", encodings::apply_placeholder_filter));
             }
             all
         });
@@ -114,10 +112,16 @@ impl Family {
         self.index().get(name.trim_start_matches("ansible.builtin."))
     }
 
-    pub(super) fn call(self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
+    pub(super) fn call(
+        self,
+        context: Context<'_>,
+        name: &str,
+        input: &Value,
+        args: Arguments,
+    ) -> JinjaResult {
         // Names in the template were checked before. An unknown one comes from a value, which may be secret,
         // so it isn't shown.
-        let builtin = self.find(name).ok_or_else(|| refuse(format!("unknown {}", self.name())))?;
+        let builtin = self.find(name).ok_or_else(|| template_error(format!("unknown {}", self.name())))?;
         builtin.call(context, name.trim_start_matches("ansible.builtin."), input, args)
     }
 }

@@ -2,8 +2,8 @@
 
 use minijinja::Value;
 
-use super::operators::{OUT_OF_RANGE, binary, finite, truncate};
-use super::python::{Outcome, float, integer, is_float, is_number, refuse};
+use super::operators::{OUT_OF_RANGE, binary, require_finite, truncate};
+use super::python::{JinjaResult, float, integer, is_float, is_number, template_error};
 use super::{Builtin, Call};
 use crate::template::jinja::lazy;
 
@@ -13,7 +13,7 @@ const UNITS: &str = "BKMGTPEZY";
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("int", "default base", to_integer),
     Builtin("float", "default", |call| {
-        to_float(call.input).map_or_else(|| Ok(call.value_or("default", 0.0)), finite)
+        to_float(call.input).map_or_else(|| Ok(call.value_or("default", 0.0)), require_finite)
     }),
     Builtin("abs", "", |call| {
         Ok(if is_float(call.input) {
@@ -23,13 +23,13 @@ pub(super) const FILTERS: &[Builtin] = &[
         })
     }),
     Builtin("round", "precision method", round),
-    Builtin("pow", "y", |call| finite(float(call.input)?.powf(float(call.need("y")?)?))),
+    Builtin("pow", "y", |call| require_finite(float(call.input)?.powf(float(call.required_argument("y")?)?))),
     Builtin("root", "base", |call| {
-        finite(float(call.input)?.powf(float(&call.value_or("base", 2))?.recip()))
+        require_finite(float(call.input)?.powf(float(&call.value_or("base", 2))?.recip()))
     }),
     Builtin("log", "base", |call| {
         let number = float(call.input)?;
-        finite(match call.get("base") {
+        require_finite(match call.get("base") {
             None => number.ln(),
             Some(base) if *base == Value::from(10) => number.log10(),
             Some(base) => number.log(float(base)?),
@@ -52,7 +52,7 @@ fn to_float(value: &Value) -> Option<f64> {
     if is_number(value) { float(value).ok() } else { digits(value)?.parse().ok() }
 }
 
-fn to_integer(call: &Call<'_>) -> Outcome {
+fn to_integer(call: &Call<'_>) -> JinjaResult {
     let (base, prefix) = match call.size_or("base", 10)? {
         2 => (2, "0b"),
         8 => (8, "0o"),
@@ -74,28 +74,28 @@ fn to_integer(call: &Call<'_>) -> Outcome {
     }
 }
 
-fn round(call: &Call<'_>) -> Outcome {
+fn round(call: &Call<'_>) -> JinjaResult {
     let precision = call.value_or("precision", 0);
     let number = float(call.input)?;
     let scale = float(&binary(&10.into(), "**", &precision)?)?;
 
     // Adding zero turns -0.0 into 0.0.
     match call.string_or("method", "common")? {
-        "ceil" => finite((number * scale).ceil() / scale + 0.0),
-        "floor" => finite((number * scale).floor() / scale + 0.0),
+        "ceil" => require_finite((number * scale).ceil() / scale + 0.0),
+        "floor" => require_finite((number * scale).floor() / scale + 0.0),
         "common" => {
             let places = usize::try_from(integer(&precision)?).map_err(|_| call.unsupported("precision"))?;
             if !is_float(call.input) {
                 return Ok(integer(call.input)?.into());
             }
             // Like Python, this rounds the exact value, and a half to the even digit.
-            finite(format!("{number:.places$}").parse().unwrap_or(f64::NAN))
+            require_finite(format!("{number:.places$}").parse().unwrap_or(f64::NAN))
         }
         _ => Err(call.unsupported("method")),
     }
 }
 
-fn human_readable(call: &Call<'_>) -> Outcome {
+fn human_readable(call: &Call<'_>) -> JinjaResult {
     let mut size = float(call.input)?;
     let mut unit = "Bytes".to_owned();
     for prefix in UNITS.chars().skip(1) {
@@ -107,7 +107,7 @@ fn human_readable(call: &Call<'_>) -> Outcome {
     Ok(format!("{size:.2} {unit}").into())
 }
 
-fn human_to_bytes(call: &Call<'_>) -> Outcome {
+fn human_to_bytes(call: &Call<'_>) -> JinjaResult {
     let text = call.text()?;
     let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(number_end);
@@ -118,19 +118,19 @@ fn human_to_bytes(call: &Call<'_>) -> Outcome {
     let power = UNITS.chars().zip(0..).find(|(prefix, _)| is_unit(*prefix));
 
     let (Ok(number), Some((_, power))) = (number.parse::<f64>(), power) else {
-        return Err(refuse("`human_to_bytes` needs a size such as 512, 1.5M or 2 GB"));
+        return Err(template_error("`human_to_bytes` needs a size such as 512, 1.5M or 2 GB"));
     };
     Ok(truncate((number * 1024_f64.powi(power)).round_ties_even())?.into())
 }
 
-pub(super) fn range(call: &Call<'_>) -> Outcome {
-    let bound = |value| isize::try_from(integer(value)?).map_err(|_| refuse(OUT_OF_RANGE));
-    let bounds = call.rest.positional.iter().map(bound).collect::<Outcome<Vec<_>>>()?;
+pub(super) fn range(call: &Call<'_>) -> JinjaResult {
+    let bound = |value| isize::try_from(integer(value)?).map_err(|_| template_error(OUT_OF_RANGE));
+    let bounds = call.rest.positional.iter().map(bound).collect::<JinjaResult<Vec<_>>>()?;
 
     match bounds[..] {
         [end] => lazy::range(end, None, None),
         [start, end] => lazy::range(start, Some(end), None),
         [start, end, step] => lazy::range(start, Some(end), Some(step)),
-        _ => Err(refuse("`range` needs one to three numbers")),
+        _ => Err(template_error("`range` needs one to three numbers")),
     }
 }

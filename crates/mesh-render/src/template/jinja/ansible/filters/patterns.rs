@@ -5,13 +5,13 @@
 use fancy_regex::{Captures, Regex, RegexBuilder};
 use minijinja::{Error, Value};
 
-use super::python::{ITEM_SIZE, Outcome, bounded, list, refuse, string, tuple};
+use super::python::{ITEM_SIZE, JinjaResult, check_output_size, list, string, template_error, tuple};
 use super::{Builtin, Call};
 use crate::template::jinja::budget::check_size;
 
 /// What compiling a pattern counts against the template's budget, in bytes.
 const COMPILE_COST: usize = 1024;
-/// The same for each match.
+/// The cost of each match, in bytes.
 const MATCH_COST: usize = 64;
 /// What the library keeps for each group of a match, in bytes.
 const GROUP_SIZE: usize = 16;
@@ -38,11 +38,11 @@ pub(super) const TESTS: &[Builtin] =
     })];
 
 fn invalid() -> Error {
-    refuse("the regular expression or its replacement is invalid, too large, or not supported")
+    template_error("the regular expression or its replacement is invalid, too large, or not supported")
 }
 
 /// Rewrites what the library reads differently. Python's `$` also matches before a final line break.
-fn translate(pattern: &str, has_final_newline: bool) -> Outcome<String> {
+fn translate(pattern: &str, has_final_newline: bool) -> JinjaResult<String> {
     let mut out = String::new();
     // The place in `out` of the first member of an open class.
     let mut class = None;
@@ -93,11 +93,11 @@ fn size_of_groups(found: &Found<'_>) -> usize {
 }
 
 /// The first matches. As in Python, an empty one may touch the match before or after it.
-fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Found<'t>>> {
-    (call.context.spend)(COMPILE_COST)?;
-    let pattern = string(call.need("pattern")?)?;
+fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> JinjaResult<Vec<Found<'t>>> {
+    (call.context.charge_bytes)(COMPILE_COST)?;
+    let pattern = string(call.required_argument("pattern")?)?;
     if pattern.len() > MAX_PATTERN {
-        return Err(refuse("the regular expression is larger than 256 KiB"));
+        return Err(template_error("the regular expression is larger than 256 KiB"));
     }
 
     let pattern = translate(pattern, text.ends_with('\n'))?;
@@ -109,7 +109,9 @@ fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Foun
     // This variant skips empty matches. It can't be built for a pattern that has no others.
     let not_empty = std::cell::LazyCell::new(move || builder.find_not_empty(true).build().ok());
     let find = |regex: &Regex, from| {
-        regex.captures_from_pos(text, from).map_err(|_| refuse("the regular expression needs too many steps"))
+        regex
+            .captures_from_pos(text, from)
+            .map_err(|_| template_error("the regular expression needs too many steps"))
     };
     let range = |found: &Found<'_>| found.get(0).map_or_default(|whole| whole.range());
 
@@ -117,7 +119,7 @@ fn matches<'t>(call: &Call<'_>, text: &'t str, limit: usize) -> Outcome<Vec<Foun
     let mut size = 0;
     let mut next = find(&regex, 0)?;
     while let Some(found) = next.take() {
-        (call.context.spend)(MATCH_COST)?;
+        (call.context.charge_bytes)(MATCH_COST)?;
         size += size_of_groups(&found);
         check_size(size)?;
 
@@ -149,7 +151,7 @@ fn group<'t, 'r>(
     call: &Call<'_>,
     found: &Found<'t>,
     reference: &'r str,
-) -> Outcome<(Option<&'t str>, &'r str)> {
+) -> JinjaResult<(Option<&'t str>, &'r str)> {
     let digits = reference.bytes().take_while(u8::is_ascii_digit).count();
     let (name, rest) = match reference.strip_prefix("g<") {
         Some(named) => named.split_once('>').ok_or_else(invalid)?,
@@ -167,7 +169,7 @@ fn group<'t, 'r>(
 }
 
 /// Appends the argument `replacement`, with its escapes and its references to groups resolved.
-fn expand(call: &Call<'_>, found: &Found<'_>, out: &mut String) -> Outcome<()> {
+fn expand(call: &Call<'_>, found: &Found<'_>, out: &mut String) -> JinjaResult<()> {
     let mut rest = call.string_or("replacement", "")?;
     while let Some((plain, escape)) = rest.split_once('\\') {
         out.push_str(plain);
@@ -187,14 +189,14 @@ fn expand(call: &Call<'_>, found: &Found<'_>, out: &mut String) -> Outcome<()> {
             }
             c => out.extend(['\\', c]),
         }
-        bounded(out.len())?;
+        check_output_size(out.len())?;
     }
 
     out.push_str(rest);
-    bounded(out.len()).map(drop)
+    check_output_size(out.len()).map(drop)
 }
 
-fn replace(call: &Call<'_>) -> Outcome {
+fn replace(call: &Call<'_>) -> JinjaResult {
     let text = call.text()?;
     let limit = match call.size_or("count", 0)? {
         0 => usize::MAX,
@@ -213,16 +215,16 @@ fn replace(call: &Call<'_>) -> Outcome {
 }
 
 /// For each match: its text if the pattern has no group, the group if it has one, or else a tuple of all.
-fn find_all(call: &Call<'_>) -> Outcome {
+fn find_all(call: &Call<'_>) -> JinjaResult {
     let text = call.text()?;
     let results = matches(call, &text, usize::MAX)?.into_iter().map(|found| {
         let group = |at| Value::from(found.get(at).map_or("", |group| group.as_str()));
         if found.len() <= 2 { group(found.len() - 1) } else { tuple((1..found.len()).map(group)) }
     });
-    call.with_new_items(list(results))
+    call.charge_new_items(list(results))
 }
 
-fn escape_pattern(call: &Call<'_>) -> Outcome {
+fn escape_pattern(call: &Call<'_>) -> JinjaResult {
     let mut out = String::new();
     for c in call.text()?.chars() {
         if "()[]{}?*+-|^$\\.&~# \t\n\r\x0b\x0c".contains(c) {
@@ -234,7 +236,7 @@ fn escape_pattern(call: &Call<'_>) -> Outcome {
 }
 
 /// The first match, or none. With further arguments such as `\1`, a list of these groups instead.
-fn search(call: &Call<'_>) -> Outcome {
+fn search(call: &Call<'_>) -> JinjaResult {
     let text = call.text()?;
     let Some(found) = matches(call, &text, 1)?.pop() else { return Ok(().into()) };
     if call.rest.positional.is_empty() {
@@ -250,5 +252,5 @@ fn search(call: &Call<'_>) -> Outcome {
         check_size(size)?;
         groups.push(matched);
     }
-    call.with_new_items(list(groups))
+    call.charge_new_items(list(groups))
 }

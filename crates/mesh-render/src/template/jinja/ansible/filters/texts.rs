@@ -7,26 +7,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use minijinja::Value;
 
 use super::encodings::record_encoding;
-use super::operators::{printf, same_markup};
-use super::python::{ITEM_SIZE, Outcome, bounded, dict, escaped, list, refuse, string, text, tuple};
+use super::operators::{inherit_markup, printf};
+use super::python::{
+    ITEM_SIZE, JinjaResult, check_output_size, dict, escaped, list, string, template_error, text, tuple,
+};
 use super::{Builtin, Call};
 use crate::template::jinja::budget::check_size;
 
 pub(super) const FILTERS: &[Builtin] = &[
-    Builtin("string", "", |call| changed(call, str::to_owned)),
-    Builtin("lower", "", |call| changed(call, str::to_lowercase)),
-    Builtin("upper", "", |call| changed(call, str::to_uppercase)),
-    Builtin("capitalize", "", |call| Ok(same_markup(call.input, title(&call.text()?, |_| false)))),
+    Builtin("string", "", |call| map_text(call, str::to_owned)),
+    Builtin("lower", "", |call| map_text(call, str::to_lowercase)),
+    Builtin("upper", "", |call| map_text(call, str::to_uppercase)),
+    Builtin("capitalize", "", |call| Ok(inherit_markup(call.input, title(&call.text()?, |_| false)))),
     Builtin("title", "", |call| Ok(title(&call.text()?, |c| c.is_whitespace() || "-({[<".contains(c)))),
     Builtin("trim", "chars", |call| {
         let chars = call.get("chars").map(string).transpose()?;
         let is_trimmed = |c: char| chars.map_or(c.is_whitespace(), |chars| chars.contains(c));
-        changed(call, |text| text.trim_matches(is_trimmed).to_owned())
+        map_text(call, |text| text.trim_matches(is_trimmed).to_owned())
     }),
     Builtin("replace", "old new count", replace),
     Builtin("split", "sep maxsplit", split),
-    Builtin("lines", "", |call| call.with_new_items(list(string(call.input)?.lines()))),
-    Builtin("center", "width", |call| Ok(same_markup(call.input, pad(call)?))),
+    Builtin("lines", "", |call| call.charge_new_items(list(string(call.input)?.lines()))),
+    Builtin("center", "width", |call| Ok(inherit_markup(call.input, pad(call)?))),
     Builtin("indent", "width first blank", indent),
     Builtin("truncate", "length killwords end leeway", truncate),
     Builtin("wordwrap", "width break_long_words wrapstring break_on_hyphens", |call| {
@@ -63,19 +65,19 @@ pub(super) const FILTERS: &[Builtin] = &[
         let name = split_path(path).1.trim_start_matches('.');
         let extension_length = name.rfind('.').map_or(0, |at| name.len() - at);
         let (stem, extension) = path.split_at(path.len() - extension_length);
-        call.with_new_items(tuple([stem, extension]))
+        call.charge_new_items(tuple([stem, extension]))
     }),
     Builtin("path_join", "", |call| {
         if call.input.as_str().is_some() {
             return Ok(call.input.clone());
         }
-        let path: Outcome<std::path::PathBuf> = call.items()?.iter().map(string).collect();
+        let path: JinjaResult<std::path::PathBuf> = call.items()?.iter().map(string).collect();
         Ok(path?.to_string_lossy().into())
     }),
 ];
 
-fn changed(call: &Call<'_>, change: impl Fn(&str) -> String) -> Outcome {
-    Ok(same_markup(call.input, change(&call.text()?).into()))
+fn map_text(call: &Call<'_>, change: impl Fn(&str) -> String) -> JinjaResult {
+    Ok(inherit_markup(call.input, change(&call.text()?).into()))
 }
 
 fn split_path(path: &str) -> (&str, &str) {
@@ -92,30 +94,30 @@ pub(crate) fn title(text: &str, ends_word: fn(char) -> bool) -> Value {
     out.into()
 }
 
-pub(crate) fn replace(call: &Call<'_>) -> Outcome {
+pub(crate) fn replace(call: &Call<'_>) -> JinjaResult {
     let input = call.text()?;
-    let old = text(call.need("old")?)?;
-    let new = text(call.need("new")?)?;
+    let old = text(call.required_argument("old")?)?;
+    let new = text(call.required_argument("new")?)?;
     let count = call.limit("count")?;
 
-    bounded(input.matches(&old).take(count).count().saturating_mul(new.len()))?;
+    check_output_size(input.matches(&old).take(count).count().saturating_mul(new.len()))?;
     Ok(input.replacen(&old, &new, count).into())
 }
 
-pub(crate) fn join(parts: &[Value], separator: &str) -> Outcome {
+pub(crate) fn join(parts: &[Value], separator: &str) -> JinjaResult {
     let mut out = String::new();
     for (at, part) in parts.iter().enumerate() {
         if at > 0 {
             out.push_str(separator);
         }
         out.push_str(&text(part)?);
-        bounded(out.len())?;
+        check_output_size(out.len())?;
     }
     Ok(out.into())
 }
 
 /// Returns a function that gives the separator on each call but the first.
-pub(super) fn joiner(call: &Call<'_>) -> Outcome {
+pub(super) fn joiner(call: &Call<'_>) -> JinjaResult {
     let separator = Value::from(call.string_or("sep", ", ")?);
     let is_used = AtomicBool::new(false);
     Ok(Value::from_function(move || {
@@ -123,12 +125,12 @@ pub(super) fn joiner(call: &Call<'_>) -> Outcome {
     }))
 }
 
-pub(crate) fn split(call: &Call<'_>) -> Outcome {
+pub(crate) fn split(call: &Call<'_>) -> JinjaResult {
     let text = string(call.input)?;
     let max_parts = call.limit("maxsplit")?.saturating_add(1);
     let from_end = call.name == "rsplit";
     let mut parts: Vec<&str> = match call.get("sep").map(string).transpose()? {
-        Some("") => return Err(refuse("the separator is empty")),
+        Some("") => return Err(template_error("the separator is empty")),
         Some(separator) if from_end => text.rsplitn(max_parts, separator).collect(),
         Some(separator) => text.splitn(max_parts, separator).collect(),
         None => words(text, max_parts, from_end),
@@ -137,7 +139,7 @@ pub(crate) fn split(call: &Call<'_>) -> Outcome {
     if from_end {
         parts.reverse();
     }
-    call.with_new_items(list(parts))
+    call.charge_new_items(list(parts))
 }
 
 fn words(mut rest: &str, max_parts: usize, from_end: bool) -> Vec<&str> {
@@ -174,23 +176,23 @@ pub(crate) fn lines(mut rest: &str, keeps_ends: bool) -> Vec<&str> {
     lines
 }
 
-pub(crate) fn partition(call: &Call<'_>) -> Outcome {
+pub(crate) fn partition(call: &Call<'_>) -> JinjaResult {
     let text = string(call.input)?;
-    let separator = string(call.need("sep")?)?;
-    let around = |(before, after)| [before, separator, after];
-    call.with_new_items(tuple(match call.name {
-        _ if separator.is_empty() => return Err(refuse("the separator is empty")),
-        "partition" => text.split_once(separator).map_or([text, "", ""], around),
-        _ => text.rsplit_once(separator).map_or(["", "", text], around),
+    let separator = string(call.required_argument("sep")?)?;
+    let with_separator = |(before, after)| [before, separator, after];
+    call.charge_new_items(tuple(match call.name {
+        _ if separator.is_empty() => return Err(template_error("the separator is empty")),
+        "partition" => text.split_once(separator).map_or([text, "", ""], with_separator),
+        _ => text.rsplit_once(separator).map_or(["", "", text], with_separator),
     }))
 }
 
-pub(crate) fn pad(call: &Call<'_>) -> Outcome {
+pub(crate) fn pad(call: &Call<'_>) -> JinjaResult {
     let text = call.text()?;
     let width = call.size_or("width", 80)?;
     let padding = width.saturating_sub(text.chars().count());
-    let render = call.string_or("fillchar", " ")?;
-    if render.chars().count() != 1 {
+    let fill = call.string_or("fillchar", " ")?;
+    if fill.chars().count() != 1 {
         return Err(call.unsupported("fillchar"));
     }
 
@@ -206,10 +208,10 @@ pub(crate) fn pad(call: &Call<'_>) -> Outcome {
         _ if width % 2 == 1 => padding.div_ceil(2),
         _ => padding / 2,
     };
-    Ok([render.repeat(left), text, render.repeat(padding - left)].concat().into())
+    Ok([fill.repeat(left), text, fill.repeat(padding - left)].concat().into())
 }
 
-fn indent(call: &Call<'_>) -> Outcome {
+fn indent(call: &Call<'_>) -> JinjaResult {
     let prefix = match call.get("width").and_then(Value::as_str) {
         Some(prefix) => prefix.to_owned(),
         None => " ".repeat(call.size_or("width", 4)?),
@@ -227,13 +229,13 @@ fn indent(call: &Call<'_>) -> Outcome {
             }
         }
         out.push_str(line);
-        bounded(out.len())?;
+        check_output_size(out.len())?;
     }
 
-    Ok(same_markup(call.input, record_encoding(call, call.input, &out, None, [first, ""])?))
+    Ok(inherit_markup(call.input, record_encoding(call, call.input, &out, None, [first, ""])?))
 }
 
-fn truncate(call: &Call<'_>) -> Outcome {
+fn truncate(call: &Call<'_>) -> JinjaResult {
     let text = string(call.input)?;
     let length = call.size_or("length", 255)?;
     let end = call.string_or("end", "...")?;
@@ -250,7 +252,7 @@ fn truncate(call: &Call<'_>) -> Outcome {
 }
 
 /// Breaks lines between words, and refuses where Python might break inside of one.
-fn wrap(call: &Call<'_>, paragraph: &str) -> Outcome<Vec<Value>> {
+fn wrap(call: &Call<'_>, paragraph: &str) -> JinjaResult<Vec<Value>> {
     let width = call.size_or("width", 79)?;
     let breaks_words = call.value_or("break_long_words", true).is_true();
     let breaks_hyphens = call.value_or("break_on_hyphens", true).is_true();
@@ -264,7 +266,7 @@ fn wrap(call: &Call<'_>, paragraph: &str) -> Outcome<Vec<Value>> {
         if length > 0 && line_length + length > width {
             let might_split = (breaks_words && length > width) || (breaks_hyphens && word.contains('-'));
             if might_split {
-                return Err(refuse(
+                return Err(template_error(
                     "`wordwrap` cannot split a word: set `break_long_words` and `break_on_hyphens` to false",
                 ));
             }
@@ -283,12 +285,12 @@ fn wrap(call: &Call<'_>, paragraph: &str) -> Outcome<Vec<Value>> {
 }
 
 /// A parser of URLs would normalize the parts. Python gives them as they are written.
-fn url_part(call: &Call<'_>) -> Outcome {
+fn url_part(call: &Call<'_>) -> JinjaResult {
     let url = string(call.input)?;
     let (url, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (url, query) = url.split_once('?').unwrap_or((url, ""));
     let (scheme, rest) =
-        url.split_once("://").ok_or_else(|| refuse("`urlsplit` needs a URL with a scheme"))?;
+        url.split_once("://").ok_or_else(|| template_error("`urlsplit` needs a URL with a scheme"))?;
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let address = authority.rsplit('@').next().unwrap_or_default();
     let (host, port) =
@@ -300,7 +302,7 @@ fn url_part(call: &Call<'_>) -> Outcome {
         "hostname" if host.is_empty() => ().into(),
         "hostname" => host.trim_matches(['[', ']']).to_lowercase().into(),
         "port" if port.is_empty() => ().into(),
-        "port" => port.parse::<u16>().map_err(|_| refuse("the port of the URL is invalid"))?.into(),
+        "port" => port.parse::<u16>().map_err(|_| template_error("the port of the URL is invalid"))?.into(),
         "path" => path.into(),
         "query" => query.into(),
         "fragment" => fragment.into(),
@@ -310,7 +312,7 @@ fn url_part(call: &Call<'_>) -> Outcome {
 
 /// Turns a text into a comment: a `beginning` line, `prefix` lines, each line of the text behind the
 /// `decoration`, `postfix` lines, and an `end` line.
-fn comment(call: &Call<'_>) -> Outcome {
+fn comment(call: &Call<'_>) -> JinjaResult {
     let [beginning, decoration, end] = match call.string_or("style", "plain")? {
         "plain" => ["", "# ", ""],
         "erlang" => ["", "% ", ""],
@@ -323,7 +325,7 @@ fn comment(call: &Call<'_>) -> Outcome {
     let bare = decoration.trim_end();
 
     let text = string(call.input)?;
-    bounded(text.lines().count().saturating_mul(decoration.len()))?;
+    check_output_size(text.lines().count().saturating_mul(decoration.len()))?;
     check_size((call.size_or("prefix_count", 1)? + call.size_or("postfix_count", 1)?) * ITEM_SIZE)?;
     let body = format!("{decoration}{}", text.replace('\n', &format!("\n{decoration}")));
 

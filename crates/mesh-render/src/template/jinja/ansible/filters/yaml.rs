@@ -2,9 +2,6 @@
 //!
 //! A value is turned into events for libyaml's emitter, which Ansible uses too, so the layout is the same. Where
 //! the results would differ, the filter fails.
-//!
-//! A run that checks a template's outputs prints numbers in their place; `without_marks` puts their text back into a
-//! filter's input.
 
 use std::io;
 
@@ -16,7 +13,10 @@ use quartermaster_mesh_proto::value::Json;
 
 use super::encodings::without_marks;
 use super::operators::sorted;
-use super::python::{Dict, List, Outcome, TOO_LARGE, bounded, deep_size, is_float, items, members, refuse};
+use super::python::{
+    Dict, JinjaResult, List, TOO_LARGE, check_output_size, deep_size, is_float, items, members,
+    template_error,
+};
 use super::{Builtin, Call, json};
 use crate::template::jinja::ansible::stored::from_json;
 use crate::yaml_value::read_value;
@@ -35,19 +35,19 @@ pub(super) const FILTERS: &[Builtin] = &[
         }
 
         let json = read_value(text).and_then(|stored| Json::read(&stored));
-        let json = json.ok_or_else(|| refuse("the text is not YAML, or has a tag or a repeated key"))?;
+        let json =
+            json.ok_or_else(|| template_error("the text is not YAML, or has a tag or a repeated key"))?;
         // These marks say which strings had another type in YAML, such as `yes` without quotes.
-        call.with_new_levels(from_json(json.get(), json.marks())?)
+        call.charge_all_levels(from_json(json.get(), json.marks())?)
     }),
 ];
 
 struct YamlWriter {
     events: Vec<Event>,
     sorts_keys: bool,
-    /// Without it, only lists and maps of scalars are in brackets.
+    /// With `None`, only lists and maps of scalars are in brackets.
     is_flow: Option<bool>,
-    /// The addresses of the lists and maps so far.
-    seen: std::collections::BTreeSet<usize>,
+    visited_addresses: std::collections::BTreeSet<usize>,
 }
 
 /// Takes the emitter's text up to the limit. Indentation can make it many times as large as the value.
@@ -56,7 +56,7 @@ struct BoundedText(Vec<u8>);
 
 impl io::Write for BoundedText {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        bounded(self.0.len() + bytes.len()).map_err(io::Error::other)?;
+        check_output_size(self.0.len() + bytes.len()).map_err(io::Error::other)?;
         self.0.write(bytes)
     }
 
@@ -65,7 +65,7 @@ impl io::Write for BoundedText {
     }
 }
 
-fn dump(call: &Call<'_>) -> Outcome {
+fn dump(call: &Call<'_>) -> JinjaResult {
     let is_nice = call.name == "to_nice_yaml";
     let is_flow = match call.get("default_flow_style") {
         Some(style) => Some(style.is_true()),
@@ -79,7 +79,7 @@ fn dump(call: &Call<'_>) -> Outcome {
         ],
         sorts_keys: call.value_or("sort_keys", true).is_true(),
         is_flow,
-        seen: std::collections::BTreeSet::new(),
+        visited_addresses: std::collections::BTreeSet::new(),
     };
 
     deep_size(call.input, 0)?;
@@ -97,8 +97,8 @@ fn dump(call: &Call<'_>) -> Outcome {
 
     for event in writer.events {
         emitter.emit(event).map_err(|error| match error.kind() {
-            ErrorKind::Io => refuse(TOO_LARGE),
-            _ => refuse(format!("the value cannot be written as YAML: {}", error.problem())),
+            ErrorKind::Io => template_error(TOO_LARGE),
+            _ => template_error(format!("the value cannot be written as YAML: {}", error.problem())),
         })?;
     }
     drop(emitter);
@@ -110,7 +110,7 @@ fn is_container(value: &Value) -> bool {
 }
 
 impl YamlWriter {
-    fn value(&mut self, value: &Value) -> Outcome<()> {
+    fn value(&mut self, value: &Value) -> JinjaResult<()> {
         if !is_container(value) {
             return self.scalar(value);
         }
@@ -118,9 +118,9 @@ impl YamlWriter {
         let list = value.downcast_object_ref::<List>().map(|list| std::ptr::from_ref(list).addr());
         let map = value.downcast_object_ref::<Dict>().map(|map| std::ptr::from_ref(map).addr());
         if let Some(address) = list.or(map)
-            && !self.seen.insert(address)
+            && !self.visited_addresses.insert(address)
         {
-            return Err(refuse(
+            return Err(template_error(
                 "the same list or mapping occurs twice, for which Ansible would write a YAML anchor: put \
                  `to_json | from_json` before this filter",
             ));
@@ -142,7 +142,7 @@ impl YamlWriter {
         Ok(())
     }
 
-    fn keys_and_values(&self, map: &Value) -> Outcome<Vec<Value>> {
+    fn keys_and_values(&self, map: &Value) -> JinjaResult<Vec<Value>> {
         let mut entries: Vec<_> = members(map)?.into_iter().collect();
         if self.sorts_keys {
             // Keys of different types keep their order.
@@ -151,7 +151,7 @@ impl YamlWriter {
         Ok(entries.into_iter().flat_map(<[_; 2]>::from).collect())
     }
 
-    fn scalar(&mut self, value: &Value) -> Outcome<()> {
+    fn scalar(&mut self, value: &Value) -> JinjaResult<()> {
         let mut text = json::scalar(value)?;
         // YAML 1.1 only reads a number with an exponent as a float if it has a point.
         if is_float(value) && !text.contains('.') {
@@ -160,7 +160,7 @@ impl YamlWriter {
 
         // The two emitters disagree on whether these need an escape.
         if text.contains(|c: char| c > '\u{ffff}') {
-            return Err(refuse(
+            return Err(template_error(
                 "characters such as emoji cannot be written to YAML the way Ansible writes \
                 them: use `to_json`",
             ));
