@@ -11,8 +11,7 @@ const BYTE_ORDER_MARK: &str = "\u{feff}";
 pub enum Encoding {
     /// UTF-8, or any encoding that extends ASCII.
     Bytes,
-    /// The same after a byte order mark.
-    Marked,
+    BytesWithByteOrderMark,
     Utf16 {
         is_little_endian: bool,
     },
@@ -36,7 +35,7 @@ impl Encoding {
         }
 
         match bytes.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
-            Some(rest) => (Self::Marked, lossless(rest)),
+            Some(rest) => (Self::BytesWithByteOrderMark, lossless(rest)),
             None => (Self::Bytes, lossless(bytes)),
         }
     }
@@ -48,7 +47,7 @@ impl Encoding {
         }
 
         let mut out = Vec::with_capacity(text.len() + BYTE_ORDER_MARK.len());
-        if self == Self::Marked {
+        if self == Self::BytesWithByteOrderMark {
             out.extend(BYTE_ORDER_MARK.bytes());
         }
         for c in text.chars() {

@@ -73,7 +73,7 @@ pub fn read_templates(path: &Path) -> Result<Templates, OfflineError> {
     read_templates_for(path, None)
 }
 
-/// The same, with the templates of this plan even if their names look like those of an editor's files.
+/// Like [`read_templates`], but also reads templates that the plan names if they look like an editor's files.
 pub fn read_templates_for(path: &Path, plan: Option<&Contents>) -> Result<Templates, OfflineError> {
     if !path.is_dir() {
         return Ok(archive::read(&read_file(path)?)?);
@@ -108,9 +108,9 @@ pub fn is_editor_file(path: &str) -> bool {
     is_swap || is_known || PATTERNS.iter().any(|(start, end)| name.starts_with(start) && name.ends_with(end))
 }
 
-/// Reads all files below a directory, up to `limit` bytes in total. An editor's files are only read if
-/// `named`.
-fn read_directory(path: &Path, limit: u64, named: &[&String]) -> Result<Templates, OfflineError> {
+/// Reads all files below a directory, up to `limit` bytes in total. An editor's files are only read if they
+/// are in `planned_names`.
+fn read_directory(path: &Path, limit: u64, planned_names: &[&String]) -> Result<Templates, OfflineError> {
     let mut templates = Templates::new();
     let mut left = limit;
     let mut directories = vec![path.to_owned()];
@@ -124,7 +124,7 @@ fn read_directory(path: &Path, limit: u64, named: &[&String]) -> Result<Template
             let name = found.strip_prefix(path).unwrap_or(&found).to_string_lossy().into_owned();
             if kind.is_dir() {
                 directories.push(found);
-            } else if is_editor_file(&name) && !named.contains(&&name) {
+            } else if is_editor_file(&name) && !planned_names.contains(&&name) {
                 continue;
             } else if kind.is_file() {
                 let bytes = read_file(&found)?;

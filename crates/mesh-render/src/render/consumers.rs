@@ -1,8 +1,7 @@
 //! The index of the modules that use each provision.
 //!
 //! A provider's templates can list all its consumers, so the index says which lists are affected when a
-//! module's assignment to a node changes. `bound` has the bindings of each assignment, and `keys` is its
-//! reverse index.
+//! module's assignment to a node changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +16,10 @@ pub(super) type OfferedProvision = (String, String);
 /// The bindings in all assignments.
 #[derive(Debug, Default)]
 pub struct Consumers {
-    /// Bindings by assignment key and offer, in the order of the plan.
-    bound: BTreeMap<String, BTreeMap<OfferedProvision, Vec<BoundConsumer>>>,
-    /// The reverse index: assignment keys by offer, in byte order.
-    keys: BTreeMap<OfferedProvision, BTreeSet<String>>,
+    /// In the order of the plan.
+    bindings_by_assignment: BTreeMap<String, BTreeMap<OfferedProvision, Vec<BoundConsumer>>>,
+    /// The reverse index, with the assignment keys in byte order.
+    assignments_by_offer: BTreeMap<OfferedProvision, BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,24 +52,24 @@ impl Consumers {
         key: &str,
         found: BTreeMap<OfferedProvision, Vec<BoundConsumer>>,
     ) -> BTreeSet<OfferedProvision> {
-        let before = self.bound.remove(key).unwrap_or_default();
+        let before = self.bindings_by_assignment.remove(key).unwrap_or_default();
         let offers: BTreeSet<&OfferedProvision> = before.keys().chain(found.keys()).collect();
         let changed: BTreeSet<OfferedProvision> =
             offers.into_iter().filter(|offer| before.get(*offer) != found.get(*offer)).cloned().collect();
 
         for offer in &changed {
             if found.contains_key(offer) {
-                self.keys.entry(offer.clone()).or_default().insert(key.to_owned());
-            } else if let Some(keys) = self.keys.get_mut(offer) {
+                self.assignments_by_offer.entry(offer.clone()).or_default().insert(key.to_owned());
+            } else if let Some(keys) = self.assignments_by_offer.get_mut(offer) {
                 keys.remove(key);
                 if keys.is_empty() {
-                    self.keys.remove(offer);
+                    self.assignments_by_offer.remove(offer);
                 }
             }
         }
 
         if !found.is_empty() {
-            self.bound.insert(key.to_owned(), found);
+            self.bindings_by_assignment.insert(key.to_owned(), found);
         }
         changed
     }
@@ -78,8 +77,8 @@ impl Consumers {
     /// Returns the consumers of this offer that are bound to the provider on `node`, in byte order of their
     /// assignment keys and then in the order of their plans.
     pub fn of(&self, node: &str, offer: &OfferedProvision) -> Vec<ConsumerRef> {
-        let keys = self.keys.get(offer).into_iter().flatten();
-        let bound = keys.filter_map(|key| self.bound.get(key)?.get(offer)).flatten();
+        let keys = self.assignments_by_offer.get(offer).into_iter().flatten();
+        let bound = keys.filter_map(|key| self.bindings_by_assignment.get(key)?.get(offer)).flatten();
         let here = bound.filter(|bound| bound.at.as_deref().is_none_or(|at| at == node));
         here.map(|bound| bound.consumer.clone()).collect()
     }
@@ -169,6 +168,10 @@ mod tests {
         assert_eq!(put(&mut index, "web1", "a", &[("db", "pg", "l", ""), ("x", "y", "", "")]), 1);
         assert_eq!(index.gone("web1.a").len(), 2);
         assert_eq!(index.gone("web1.a").len(), 0);
-        assert!(consumers(&index, "db1").is_empty() && index.keys.is_empty() && index.bound.is_empty());
+        assert!(
+            consumers(&index, "db1").is_empty()
+                && index.assignments_by_offer.is_empty()
+                && index.bindings_by_assignment.is_empty()
+        );
     }
 }

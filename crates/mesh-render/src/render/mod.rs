@@ -47,24 +47,23 @@ pub struct Values<'a> {
     pub found: BTreeMap<NeededValue, ValueState>,
 }
 
-/// What prevents files from being rendered.
 #[derive(Default)]
-struct Gap {
+struct Blockers {
     missing: BTreeSet<MissingKey>,
     /// The first refusal; later ones are not recorded.
     refused: Option<Incomplete>,
 }
 
-impl Gap {
-    fn miss(&mut self, kind: &str, name: &str, why: MissingReason) {
+impl Blockers {
+    fn add_missing(&mut self, kind: &str, name: &str, why: MissingReason) {
         self.missing.insert((kind.to_owned(), name.to_owned(), why));
     }
 
-    fn refuse(&mut self, reason: String, retry_at: Option<WallClock>) {
+    fn add_refusal(&mut self, reason: String, retry_at: Option<WallClock>) {
         self.refused.get_or_insert(Incomplete::Refused { reason, retry_at });
     }
 
-    fn result(self) -> Result<(), Incomplete> {
+    fn into_result(self) -> Result<(), Incomplete> {
         match self.refused {
             Some(refused) => Err(refused),
             None if self.missing.is_empty() => Ok(()),
@@ -76,7 +75,7 @@ impl Gap {
 impl Values<'_> {
     /// Checks that no value is missing or refused for the files, including those that only the plan names.
     pub fn complete(&self, prepared: &Prepared) -> Result<(), Incomplete> {
-        let mut gap = Gap::default();
+        let mut blockers = Blockers::default();
         for want in &prepared.wants {
             let is_absent = matches!(
                 self.found.get(want),
@@ -84,46 +83,46 @@ impl Values<'_> {
             );
             // A default only applies if the value is known not to exist, and not while it is still loading.
             if prepared.required.contains(want) || !is_absent {
-                self.check(want, &mut gap);
+                self.check(want, &mut blockers);
             }
         }
 
         for file in &prepared.files {
-            self.check_keys(&file.rendered, &mut gap);
+            self.check_keys(&file.rendered, &mut blockers);
         }
 
         // Which branches a Jinja template takes is only known once it has the other values.
-        if gap.missing.is_empty() {
+        if blockers.missing.is_empty() {
             for found in prepared.files.iter().filter_map(|file| self.missing_in_branch(&file.rendered)) {
-                gap.miss(&found.kind, &found.name, MissingReason::Absent);
+                blockers.add_missing(&found.kind, &found.name, MissingReason::Absent);
             }
         }
 
-        gap.result()
+        blockers.into_result()
     }
 
     /// Like `complete`, for a single item.
     pub fn complete_for(&self, rendered: &ContentSource) -> Result<(), Incomplete> {
-        let mut gap = Gap::default();
+        let mut blockers = Blockers::default();
         if let ContentSource::Template(_, meanings) = rendered {
             for meaning in meanings {
                 if let Meaning::Needed(want) | Meaning::Bound(want, _) = meaning {
-                    self.check(want, &mut gap);
+                    self.check(want, &mut blockers);
                 }
             }
         }
 
-        self.check_keys(rendered, &mut gap);
-        gap.result()
+        self.check_keys(rendered, &mut blockers);
+        blockers.into_result()
     }
 
     /// Checks placement values, such as ports, which the plan itself has, and the keys of bound values.
-    fn check_keys(&self, rendered: &ContentSource, gap: &mut Gap) {
+    fn check_keys(&self, rendered: &ContentSource, blockers: &mut Blockers) {
         let ContentSource::Template(source, meanings) = rendered else { return };
         for (placeholder, meaning) in source.template.placeholders().zip(meanings) {
             let is_missing = match meaning {
                 Meaning::Placement(kind, name) => {
-                    self.check_registry(*kind, gap);
+                    self.check_registry(*kind, blockers);
                     self.plan.placement.get(kind).is_none_or(|values| !values.contains_key(name))
                 }
                 Meaning::Bound(want, key) => match self.found.get(want) {
@@ -133,56 +132,61 @@ impl Values<'_> {
                 Meaning::Needed(_) => false,
             };
             if is_missing && !placeholder.is_optional {
-                gap.miss(&placeholder.kind, &placeholder.name, MissingReason::Absent);
+                blockers.add_missing(&placeholder.kind, &placeholder.name, MissingReason::Absent);
             }
         }
     }
 
-    /// Checks that the registry has this kind of placeholder, such as `config` or `secret`. The registry is
-    /// the mesh's table of where each kind is stored, so without an entry the value has no source.
-    fn check_registry(&self, kind: Kind, gap: &mut Gap) -> bool {
+    /// Checks that the registry has this kind of placeholder, such as `config` or `secret`. Without an entry,
+    /// the value has no source.
+    fn check_registry(&self, kind: Kind, blockers: &mut Blockers) -> bool {
         let why = match self.registry.unknown {
             Some(why) => why,
             None if self.registry.entries.contains_key(&kind) => return true,
             None => MissingReason::NoEntry,
         };
-        gap.miss("registry", kind.name(), why);
+        blockers.add_missing("registry", kind.name(), why);
         false
     }
 
-    fn check(&self, want: &NeededValue, gap: &mut Gap) {
-        if !self.check_registry(want.kind(), gap) {
+    fn check(&self, want: &NeededValue, blockers: &mut Blockers) {
+        if !self.check_registry(want.kind(), blockers) {
             return;
         }
 
         let kind = want.kind().name();
         let name = self.name(want);
         match self.found.get(want) {
-            None => gap.miss(kind, &name, MissingReason::NotLoaded),
-            Some(ValueState::Missing(why)) => gap.miss(kind, &name, *why),
+            None => blockers.add_missing(kind, &name, MissingReason::NotLoaded),
+            Some(ValueState::Missing(why)) => blockers.add_missing(kind, &name, *why),
             Some(ValueState::Refused { reason, retry_at }) => {
-                let whose = if matches!(want, NeededValue::Vault(_)) { "the vault" } else { "the provider" };
-                gap.refuse(format!("{kind} {name}: {whose} refused: {reason}"), *retry_at);
+                let refuser =
+                    if matches!(want, NeededValue::Vault(_)) { "the vault" } else { "the provider" };
+                blockers.add_refusal(format!("{kind} {name}: {refuser} refused: {reason}"), *retry_at);
             }
-            Some(ValueState::Unproven(reason)) => gap.refuse(format!("{kind} {name}: {reason}"), None),
+            Some(ValueState::Unproven(reason)) => {
+                blockers.add_refusal(format!("{kind} {name}: {reason}"), None)
+            }
             Some(ValueState::Here(StoredValue::Consumers(consumers))) => {
-                self.check_credentials(&name, consumers, gap);
+                self.check_credentials(&name, consumers, blockers);
             }
             Some(ValueState::Here(_)) => {}
         }
     }
 
     /// A consumer whose credential is absent or refused is left out of the list, so that it doesn't block the
-    /// others. Any other missing credential counts as a gap: it may well exist, and the list would drop a
+    /// others. Any other missing credential blocks the file: it may well exist, and the list would drop a
     /// working consumer. That includes `Unproven`, where the vault can't verify this machine at all.
-    fn check_credentials(&self, provision: &str, consumers: &[ConsumerRef], gap: &mut Gap) {
+    fn check_credentials(&self, provision: &str, consumers: &[ConsumerRef], blockers: &mut Blockers) {
         for name in consumers.iter().filter_map(ConsumerRef::pair) {
             match self.found.get(&NeededValue::Vault(name)) {
-                None => gap.miss("consumers", provision, MissingReason::NotLoaded),
+                None => blockers.add_missing("consumers", provision, MissingReason::NotLoaded),
                 Some(ValueState::Missing(why)) if *why != MissingReason::Absent => {
-                    gap.miss("consumers", provision, *why);
+                    blockers.add_missing("consumers", provision, *why);
                 }
-                Some(ValueState::Unproven(why)) => gap.refuse(format!("consumers {provision}: {why}"), None),
+                Some(ValueState::Unproven(why)) => {
+                    blockers.add_refusal(format!("consumers {provision}: {why}"), None)
+                }
                 Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
             }
         }
@@ -268,14 +272,14 @@ impl Values<'_> {
             StoredValue::Bound(served) => stored(served.get(key)),
             StoredValue::Secret(value) => Ok(value.clone()),
             StoredValue::Items(items) => {
-                let text = self.collected(want).map_or_default(|plan| join(plan, items));
+                let text = self.collection_plan(want).map_or_default(|plan| join(plan, items));
                 Ok(Value::bytes(text.into_bytes()))
             }
             StoredValue::Consumers(consumers) => Ok(self.consumers(consumers, skipped)),
         }
     }
 
-    fn collected(&self, want: &NeededValue) -> Option<&CollectionPlan> {
+    fn collection_plan(&self, want: &NeededValue) -> Option<&CollectionPlan> {
         let NeededValue::Collection(name) = want else { return None };
         self.plan.contents.collections.iter().find(|plan| plan.collection == *name)
     }
@@ -298,7 +302,6 @@ impl Values<'_> {
     fn consumers(&self, consumers: &[ConsumerRef], skipped: &mut Skipped) -> Value {
         let mut list = Vec::new();
         for consumer in consumers {
-            // The vault's name of the credential that both sides share. `None` if the consumer has none.
             let name = consumer.pair();
             let credential = name.as_ref().map_or_default(SecretName::to_string);
             let value = match name {
