@@ -112,7 +112,6 @@ impl Account {
         }
     }
 
-    /// The machine that it belongs to.
     pub fn node(&self) -> Option<&str> {
         match self {
             Self::Client { node }
@@ -157,12 +156,11 @@ impl Account {
             }
         };
 
-        grant.subscribe.push(self.inboxes());
+        grant.subscribe.push(self.inbox_pattern());
         grant
     }
 
-    /// The pattern for all inboxes of the account.
-    fn inboxes(&self) -> String {
+    fn inbox_pattern(&self) -> String {
         format!("{}.>", self.inbox_prefix())
     }
 
@@ -175,8 +173,8 @@ impl Account {
         grant.publish.extend([
             create("*", &follower, &format!("$KV.*.{node}.>")),
             // The list doesn't say which machines have a provider, so each client may read all assignments.
-            follow(key::ASSIGNMENTS, &follower, ">"),
-            flow_control(&follower),
+            bucket_consumer_subject(key::ASSIGNMENTS, &follower, ">"),
+            flow_control_subjects(&follower),
             create(key::CHANGED_STREAM, &follower, &announcements),
         ]);
         grant
@@ -187,7 +185,10 @@ impl Account {
         let follower = self.follower();
         let own_keys = format!("{node}.>");
 
-        Grant::publish_only(vec![follow(key::ASSIGNMENTS, &follower, &own_keys), delete("*", &follower)])
+        Grant::publish_only(vec![
+            bucket_consumer_subject(key::ASSIGNMENTS, &follower, &own_keys),
+            delete("*", &follower),
+        ])
     }
 
     /// `node` is escaped.
@@ -201,8 +202,8 @@ impl Account {
 
         Grant {
             publish: vec![
-                follow(key::ASSIGNMENTS, &follower, ">"),
-                flow_control(&follower),
+                bucket_consumer_subject(key::ASSIGNMENTS, &follower, ">"),
+                flow_control_subjects(&follower),
                 delete("*", &follower),
                 create(key::CHANGED_STREAM, &reader, &format!("{}.>", key::SECRET_CHANGED)),
                 delete("*", &reader),
@@ -223,9 +224,9 @@ impl Account {
         let follower = self.follower();
 
         Grant::publish_only(vec![
-            follow(key::NEEDS, &follower, ">"),
-            follow(key::ASSIGNMENTS, &follower, ">"),
-            flow_control(&follower),
+            bucket_consumer_subject(key::NEEDS, &follower, ">"),
+            bucket_consumer_subject(key::ASSIGNMENTS, &follower, ">"),
+            flow_control_subjects(&follower),
             delete("*", &follower),
             key::kv_subject(key::CONFIG, ">"),
         ])
@@ -235,7 +236,7 @@ impl Account {
         let follower = self.follower();
 
         Grant::publish_only(vec![
-            follow(key::REGISTRY, &follower, ">"),
+            bucket_consumer_subject(key::REGISTRY, &follower, ">"),
             delete("*", &follower),
             key::kv_subject(&key::bound_bucket(module), ">"),
             format!("{}.{}", key::VAULT_PUT, self.name()),
@@ -269,7 +270,7 @@ impl Account {
                 key::VAULT_SERVICE.to_owned(),
                 // Commands use this account to see whether the service runs.
                 key::RENEW.to_owned(),
-                self.inboxes(),
+                self.inbox_pattern(),
                 "_INBOX_mesh-join.>".to_owned(),
                 "_INBOX_provisioner.>".to_owned(),
                 "_INBOX_engine.>".to_owned(),
@@ -294,7 +295,10 @@ impl Account {
 
         publish.extend(self.machine_filter().map(|filter| create(key::MACHINES, &follower, &filter)));
         if has_provider {
-            publish.extend([follow(key::ASSIGNMENTS, &follower, ">"), flow_control(&follower)]);
+            publish.extend([
+                bucket_consumer_subject(key::ASSIGNMENTS, &follower, ">"),
+                flow_control_subjects(&follower),
+            ]);
         }
         // With the *relay*, a machine needs no consumer: it asks `mesh-service` to read for it, and the
         // broker sends it a notice of each new entry.
@@ -304,7 +308,7 @@ impl Account {
         if matches!(self, Self::Client { .. }) {
             subscribe.push(relay::notice_subject(&key::kv_subject(key::REGISTRY, ">")));
         }
-        subscribe.push(self.inboxes());
+        subscribe.push(self.inbox_pattern());
 
         Grant { publish, subscribe }
     }
@@ -325,7 +329,7 @@ impl Account {
         let reader = self.reader();
 
         let mut publish = vec![
-            follow(key::REGISTRY, &follower, ">"),
+            bucket_consumer_subject(key::REGISTRY, &follower, ">"),
             delete("*", &follower),
             create(&format!("OBJ_{}", key::TEMPLATES), &reader, &format!("$O.{}.>", key::TEMPLATES)),
             delete("*", &reader),
@@ -362,12 +366,11 @@ pub fn delete(stream: &str, consumer: &str) -> String {
 }
 
 /// The subjects for replies to the flow control of a consumer of all assignments.
-fn flow_control(consumer: &str) -> String {
+fn flow_control_subjects(consumer: &str) -> String {
     format!("$JS.FC.{}.{consumer}.*", kv_stream(key::ASSIGNMENTS))
 }
 
-/// The subject for creating a consumer of these keys of a bucket.
-fn follow(bucket: &str, consumer: &str, keys: &str) -> String {
+fn bucket_consumer_subject(bucket: &str, consumer: &str, keys: &str) -> String {
     create(&kv_stream(bucket), consumer, &key::kv_subject(bucket, keys))
 }
 

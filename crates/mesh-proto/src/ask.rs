@@ -44,8 +44,8 @@ impl ConfigRequest {
     fn read_fields(body: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(body, &Limits::EVENT)?;
         let mut member = |name| {
-            let text = fields.needed(name)?;
-            if text.is_empty() { Err(fields.fault(name, "is empty")) } else { Ok(text) }
+            let text = fields.required_text(name)?;
+            if text.is_empty() { Err(fields.field_error(name, "is empty")) } else { Ok(text) }
         };
 
         Ok(Self { module: member("module")?, kind: member("kind")?, key: member("key")? })

@@ -107,7 +107,7 @@ impl fmt::Debug for RenderedFile {
 impl Request {
     /// Encodes the request as a line, including the line feed.
     pub fn encode(&self) -> Vec<u8> {
-        line(self)
+        encode_line(self)
     }
 
     /// Decodes a line without its line feed.
@@ -116,7 +116,7 @@ impl Request {
     /// The problem and, if readable, the id of the request for the reply.
     pub fn read(line: &[u8]) -> Result<Self, (Option<u64>, FieldError)> {
         let mut fields = Fields::read(line, &LIMITS).map_err(|fault| (None, fault))?;
-        let id = fields.needed_count("id").map_err(|fault| (None, fault))?;
+        let id = fields.required_integer("id").map_err(|fault| (None, fault))?;
         let op = read_op(fields).map_err(|fault| (Some(id), fault))?;
 
         Ok(Self { id, op })
@@ -124,20 +124,22 @@ impl Request {
 }
 
 fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
-    match fields.needed("op")?.as_str() {
-        "hello" => {
-            Ok(Op::Hello { protocol: fields.needed_count("protocol")?, unordered: fields.flag("unordered")? })
-        }
+    match fields.required_text("op")?.as_str() {
+        "hello" => Ok(Op::Hello {
+            protocol: fields.required_integer("protocol")?,
+            unordered: fields.flag("unordered")?,
+        }),
         "remaining" => Ok(Op::Remaining),
         "revision" => {
-            let notice = fields.take("notice").ok_or_else(|| fields.fault("notice", "is missing"))?;
-            Ok(Op::Revision { notice: member("notice", notice)? })
+            let notice = fields.take("notice").ok_or_else(|| fields.field_error("notice", "is missing"))?;
+            Ok(Op::Revision { notice: decode_field("notice", notice)? })
         }
-        "check" => Ok(Op::Check { module: fields.needed("module")? }),
+        "check" => Ok(Op::Check { module: fields.required_text("module")? }),
         "write" => {
-            let module = fields.needed("module")?;
-            let plan = fields.needed("plan")?.parse().map_err(|what| fields.fault("plan", what))?;
-            let revision = fields.needed_count("revision")?;
+            let module = fields.required_text("module")?;
+            let plan =
+                fields.required_text("plan")?.parse().map_err(|what| fields.field_error("plan", what))?;
+            let revision = fields.required_integer("revision")?;
 
             let mut files = Vec::new();
             for (place, file) in fields.list("files")? {
@@ -145,14 +147,14 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             }
             Ok(Op::Write(Write { module, plan, revision, files }))
         }
-        _ => Err(fields.fault("op", "must be `hello`, `write`, `check`, `remaining` or `revision`")),
+        _ => Err(fields.field_error("op", "must be `hello`, `write`, `check`, `remaining` or `revision`")),
     }
 }
 
 fn read_file(file: &RawValue, place: String) -> Result<RenderedFile, FieldError> {
     let mut fields = Fields::of(file, place)?;
-    let path = fields.needed("path")?;
-    let sha256 = fields.needed("sha256")?;
+    let path = fields.required_text("path")?;
+    let sha256 = fields.required_text("sha256")?;
     let sensitive = fields.flag("sensitive")?;
     let secrets = fields.texts("secrets")?.into_iter().map(|(_, name)| name).collect();
     let content = read_content(&mut fields)?;
@@ -165,16 +167,17 @@ fn read_content(fields: &mut Fields<'_>) -> Result<Vec<u8>, FieldError> {
     // Base64 needs no escapes in JSON, so it is decoded directly from the line without another copy in
     // memory.
     let encoded = encoded.and_then(|text| text.strip_prefix('"')?.strip_suffix('"'));
-    let encoded = encoded.ok_or_else(|| fields.fault("content", "is not a string"))?;
+    let encoded = encoded.ok_or_else(|| fields.field_error("content", "is not a string"))?;
 
     // This check bounds the allocation. The exact size is only known after decoding.
     if encoded.len() > MAX_FILE.div_ceil(3) * 4 {
-        return Err(fields.fault("content", "exceeds the maximum file size"));
+        return Err(fields.field_error("content", "exceeds the maximum file size"));
     }
 
-    let content = STANDARD.decode(encoded).map_err(|_| fields.fault("content", "is not valid base64"))?;
+    let content =
+        STANDARD.decode(encoded).map_err(|_| fields.field_error("content", "is not valid base64"))?;
     if content.len() > MAX_FILE {
-        return Err(fields.fault("content", "exceeds the maximum file size"));
+        return Err(fields.field_error("content", "exceeds the maximum file size"));
     }
     Ok(content)
 }
@@ -309,7 +312,7 @@ named_enum! {
 impl Reply {
     /// Encodes the reply as a line, including the line feed.
     pub fn encode(&self) -> Vec<u8> {
-        line(self)
+        encode_line(self)
     }
 
     /// Decodes a line without its line feed.
@@ -318,11 +321,11 @@ impl Reply {
     /// The reply doesn't have exactly one of `ok` and `err`, or `ok` has the wrong fields.
     pub fn read(line: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(line, &LIMITS)?;
-        let id = fields.needed_count("id")?;
+        let id = fields.required_integer("id")?;
 
         let body = match (fields.take("ok"), fields.take("err")) {
             (Some(ok), None) => read_success(ok)?,
-            (None, Some(err)) => Body::Failed(member("err", err)?),
+            (None, Some(err)) => Body::Failed(decode_field("err", err)?),
             _ => return Err(FieldError::new("", "must have either `ok` or `err`")),
         };
         Ok(Self { id, body })
@@ -334,20 +337,20 @@ fn read_success(ok: &RawValue) -> Result<Body, FieldError> {
     let mut members = Fields::of(ok, "ok".to_owned())?;
 
     if members.take("protocol").is_some() {
-        member("ok", ok).map(Body::Hello)
+        decode_field("ok", ok).map(Body::Hello)
     } else {
-        member("ok", ok).map(Body::Written)
+        decode_field("ok", ok).map(Body::Written)
     }
 }
 
 /// Encodes a message as a line, including the line feed.
-fn line(message: &impl Serialize) -> Vec<u8> {
+fn encode_line(message: &impl Serialize) -> Vec<u8> {
     let mut line = encode(message);
     line.push(b'\n');
     line
 }
 
-fn member<'a, T: Deserialize<'a>>(place: &str, value: &'a RawValue) -> Result<T, FieldError> {
+fn decode_field<'a, T: Deserialize<'a>>(place: &str, value: &'a RawValue) -> Result<T, FieldError> {
     json::object(value.get().as_bytes(), &LIMITS).map_err(|error| FieldError::json(place, &error))
 }
 

@@ -131,25 +131,27 @@ pub(crate) fn mesh_values(bytes: &[u8]) {
 
 /// Messages between the mesh's programs stay the same when encoded and decoded again.
 pub(crate) fn mesh_messages(bytes: &[u8]) {
-    fn same<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
+    fn check_round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(
+        bytes: &[u8],
+    ) {
         match decode::<T>(bytes) {
             Ok(message) => assert_eq!(decode(&encode(&message)), Ok(message)),
             Err(fault) => assert_printable(&fault),
         }
     }
 
-    same::<JoinRequest>(bytes);
-    same::<RenewRequest>(bytes);
-    same::<super::relay::ReadRequest>(bytes);
-    same::<ModuleHealth>(bytes);
-    same::<Manifest>(bytes);
-    same::<super::version::MachineVersions>(bytes);
-    same::<AssignmentScope>(bytes);
-    same::<SecretContext>(bytes);
-    same::<BatchRequest>(bytes);
-    same::<super::rollout::HealthRequest>(bytes);
-    same::<super::status_poll::StatusPollReply>(bytes);
-    same::<super::status_poll::RecheckReply>(bytes);
+    check_round_trip::<JoinRequest>(bytes);
+    check_round_trip::<RenewRequest>(bytes);
+    check_round_trip::<super::relay::ReadRequest>(bytes);
+    check_round_trip::<ModuleHealth>(bytes);
+    check_round_trip::<Manifest>(bytes);
+    check_round_trip::<super::version::MachineVersions>(bytes);
+    check_round_trip::<AssignmentScope>(bytes);
+    check_round_trip::<SecretContext>(bytes);
+    check_round_trip::<BatchRequest>(bytes);
+    check_round_trip::<super::rollout::HealthRequest>(bytes);
+    check_round_trip::<super::status_poll::StatusPollReply>(bytes);
+    check_round_trip::<super::status_poll::RecheckReply>(bytes);
 
     vault_messages(bytes);
     client_messages(bytes);

@@ -38,8 +38,8 @@ pub struct Observation {
     pub units: BTreeMap<String, UnitCondition>,
     /// Why the check has failed.
     pub check_error: Option<String>,
-    /// The engine was restarting or reloading one of the programs, or was about to. The rest says nothing
-    /// then.
+    /// The engine was restarting or reloading one of the programs, or was about to. The other fields are
+    /// meaningless then.
     pub is_busy: bool,
     /// How often the engine has notified or restarted these programs, for any module. `None` if that
     /// isn't known.
@@ -83,14 +83,14 @@ impl Observation {
             UnitCondition::Running(_) | UnitCondition::Finished => Verdict::Healthy.into(),
             UnitCondition::Changing => Verdict::Pending(format!("{unit} is starting or stopping")).into(),
             UnitCondition::Stopped => {
-                Verdict::Unchecked(format!("{unit} is not running")).with(HealthCause::Skipped)
+                Verdict::Unchecked(format!("{unit} is not running")).with_cause(HealthCause::Skipped)
             }
             UnitCondition::Died(reason) => Verdict::Failed(reason.clone()).into(),
             UnitCondition::Unknown(reason) => {
                 let verdict = Verdict::Unchecked(format!("the state of {unit} is not known: {reason}"));
                 match (self.lacks_systemd, self.is_unreadable) {
-                    (true, _) => verdict.with(HealthCause::Skipped),
-                    (_, true) => verdict.with(HealthCause::Unreadable),
+                    (true, _) => verdict.with_cause(HealthCause::Skipped),
+                    (_, true) => verdict.with_cause(HealthCause::Unreadable),
                     _ => verdict.into(),
                 }
             }
@@ -105,13 +105,14 @@ impl Observation {
         // An action that waits until systemd responds again must not run into a rollout's deadline.
         if self.is_unreadable && self.is_busy {
             let unknown = units.filter(|unit| unit.cause == HealthCause::Unreadable);
-            let other =
-                || Verdict::Unchecked("systemd does not respond".to_owned()).with(HealthCause::Unreadable);
+            let other = || {
+                Verdict::Unchecked("systemd does not respond".to_owned()).with_cause(HealthCause::Unreadable)
+            };
             return unknown.reduce(Assessment::worse).unwrap_or_else(other);
         }
         if let Some(unit) = &self.job {
             return Verdict::Pending(format!("waiting for systemd to finish the job of {unit}"))
-                .with(HealthCause::Job);
+                .with_cause(HealthCause::Job);
         }
         if self.is_busy {
             return Verdict::Pending(
@@ -165,7 +166,7 @@ pub enum Verdict {
     Failed(String),
     /// Unchecked, because a value of the module itself was never set, or was lost in a restore.
     Incomplete(String),
-    /// Unchecked so far: the machine is still at work.
+    /// Not known yet, because the machine is still applying the change.
     Pending(String),
     /// Failed, unless the program only needs more time to start. The text is the check's error.
     CheckFailed(String),
@@ -207,7 +208,7 @@ struct Assessment {
 
 impl From<Verdict> for Assessment {
     fn from(verdict: Verdict) -> Self {
-        verdict.with(HealthCause::Other)
+        verdict.with_cause(HealthCause::Other)
     }
 }
 
@@ -220,17 +221,17 @@ impl Assessment {
         if by_cause.then_with(|| other.verdict.cmp(&self.verdict)).is_lt() { other } else { self }
     }
 
-    fn blaming(self, name: &str) -> Self {
-        Self { verdict: self.verdict.blaming(name), ..self }
+    fn with_reason_prefix(self, name: &str) -> Self {
+        Self { verdict: self.verdict.with_reason_prefix(name), ..self }
     }
 }
 
 impl Verdict {
-    const fn with(self, cause: HealthCause) -> Assessment {
+    const fn with_cause(self, cause: HealthCause) -> Assessment {
         Assessment { verdict: self, cause }
     }
 
-    fn blaming(self, name: &str) -> Self {
+    fn with_reason_prefix(self, name: &str) -> Self {
         let blame = |reason| format!("{name}: {reason}");
         match self {
             Self::Failed(reason) => Self::Failed(blame(reason)),
@@ -247,7 +248,8 @@ pub fn check_failure(error: &str) -> String {
     format!("the health check failed: {error}")
 }
 
-/// The health of a change at one moment, with what reveals a restart between two of them.
+/// The health of a change at one moment. Comparing `units` and `actions` of two moments reveals a restart in
+/// between.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeHealth {
     pub verdict: Verdict,
@@ -262,14 +264,14 @@ pub struct ChangeHealth {
 impl ChangeHealth {
     /// Judges a change by its own module, and by the others that it affects.
     pub fn of(own: ModuleFacts, affected: &[(String, Relation, ModuleFacts)]) -> Self {
-        let unwritten = |verdict| Self { verdict, cause: HealthCause::Other, units: None, actions: None };
+        let without_files = |verdict| Self { verdict, cause: HealthCause::Other, units: None, actions: None };
         let programs = match own {
-            ModuleFacts::Failed(reason) => return unwritten(Verdict::Failed(reason)),
+            ModuleFacts::Failed(reason) => return without_files(Verdict::Failed(reason)),
             ModuleFacts::Waiting { reason, needs_operator: true } => {
-                return unwritten(Verdict::Incomplete(reason));
+                return without_files(Verdict::Incomplete(reason));
             }
             ModuleFacts::Waiting { reason, .. } | ModuleFacts::Pending(reason) => {
-                return unwritten(Verdict::Pending(reason));
+                return without_files(Verdict::Pending(reason));
             }
             ModuleFacts::Applied(programs) => programs,
         };
@@ -281,9 +283,9 @@ impl ChangeHealth {
         for (module, relation, facts) in affected {
             let found = match relation {
                 Relation::Collector => facts
-                    .as_collector()
-                    .blaming(&format!("{module}, which collects an item from this module")),
-                Relation::SharedProgram => facts.as_neighbour().blaming(module),
+                    .assess_as_collector()
+                    .with_reason_prefix(&format!("{module}, which collects an item from this module")),
+                Relation::SharedProgram => facts.assess_for_shared_program().with_reason_prefix(module),
             };
             worst = worst.worse(found);
 
@@ -295,8 +297,8 @@ impl ChangeHealth {
         Self { verdict: worst.verdict, cause: worst.cause, units: Some(units), actions }
     }
 
-    /// Reads the reply of a client. One of an unsupported release has failed, because it would get changes
-    /// without a health check if it counted as offline.
+    /// Reads the reply of a client. A client of an unsupported release counts as failed. If it counted as
+    /// offline, it would get changes without a health check.
     pub fn read(body: &[u8]) -> Result<Self, super::FieldError> {
         if is_from_unsupported_client(body) {
             let failed = Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]);
@@ -329,7 +331,7 @@ impl From<ModuleHealth> for ModuleFacts {
 }
 
 impl ModuleFacts {
-    fn as_collector(&self) -> Assessment {
+    fn assess_as_collector(&self) -> Assessment {
         match self {
             Self::Failed(reason) => Verdict::Failed(reason.clone()).into(),
             // The item is in no file yet, so it has not been tried.
@@ -339,9 +341,9 @@ impl ModuleFacts {
         }
     }
 
-    /// Only its check counts. Its files and its other units are its own business, and without the files, its
-    /// check has no reason to pass.
-    fn as_neighbour(&self) -> Assessment {
+    /// Only this module's check counts, because its files and its other units don't depend on the change.
+    /// While its files are not written, the check can't be expected to pass.
+    fn assess_for_shared_program(&self) -> Assessment {
         match self {
             Self::Failed(_) | Self::Waiting { .. } => Verdict::Healthy.into(),
             Self::Pending(reason) => Verdict::Pending(reason.clone()).into(),

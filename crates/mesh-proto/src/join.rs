@@ -13,7 +13,8 @@ use super::message::encode;
 use super::signature::verify;
 use crate::nkey::PublicNkey;
 
-/// What a signature of a machine's keys says. These take the place of the subject in [`super::signature`].
+/// The purposes of signatures, each with its signer. They take the place of the subject in
+/// [`super::signature`].
 pub mod purpose {
     /// By the machine: these are its keys.
     pub const JOIN: &str = "join";
@@ -108,7 +109,8 @@ pub struct Invitation {
     pub key: PublicNkey,
     /// In Unix seconds.
     pub expires: i64,
-    /// Its machines come and go: their names can be used again, and they are forgotten when they stay away.
+    /// The invited machines are short-lived: their names can be reused, and they are forgotten when they stay
+    /// offline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
 }
@@ -169,9 +171,9 @@ pub struct KeySuccession {
     pub pin: PublicNkey,
     /// The new JWT that all machines share.
     pub login: String,
-    /// By the old key.
+    /// Signed by the old key.
     pub signature: String,
-    /// By the new key, once the old one no longer counts.
+    /// A signature by the new key, set once the old key is no longer trusted.
     pub retired: Option<String>,
 }
 
@@ -181,7 +183,8 @@ impl KeySuccession {
         encode(&(self.pin, &self.login))
     }
 
-    /// The keys that count for a machine that has trusted these. `None` if this is not meant for it.
+    /// The keys that a machine trusts after this replacement, if it has trusted `pins` so far. `None` if the
+    /// replacement is not signed for those keys.
     pub fn pins_after(&self, pins: &[PublicNkey]) -> Option<Vec<PublicNkey>> {
         let is_announced = verify(Some(&self.signature), pins, purpose::SUCCEED, &self.body()).is_ok();
         let is_retired = verify(self.retired.as_deref(), &[self.pin], purpose::RETIRE, &self.body()).is_ok();

@@ -38,20 +38,21 @@ pub const JOIN: &str = "mesh-service.join";
 pub const RENEW: &str = "mesh-service.renew";
 /// Subject for asking a client about the health of a module. The machine is appended.
 pub const HEALTH: &str = "prov.health";
-/// Prefix of the inboxes for its replies. The machine is appended, so that it can't reply for others.
+/// Prefix of the inboxes for replies to [`HEALTH`]. The machine is appended, so that it can't reply for
+/// others.
 pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
 /// Stream into which the broker copies everything that machines follow, as
 /// `mesh-machines.<node>.<bucket>.<rest of the key>`.
 pub const MACHINES: &str = "mesh-machines";
 
-// These are in a NATS account of their own, in which machines have no user.
+// The following buckets are in a NATS account of their own, in which machines have no user.
 /// Bucket with the operators' signed description of the mesh, and the last rollouts of each module.
 pub const DECLARED: &str = "mesh-controller_declared";
 /// Bucket with the keys of machines.
 pub const MEMBERS: &str = "mesh-service_members";
 /// Bucket with the progress of rollouts, and with what `quartermaster-mesh serve` has seen.
 pub const ROLLOUTS: &str = "mesh-service_rollouts";
-/// The key in that bucket with the `serve` that runs the rollouts.
+/// The key in [`ROLLOUTS`] that names the instance of `serve` that runs the rollouts.
 pub const LEADER: &str = "leader";
 /// Subject on which commands ask `serve` which machines it has not heard from. It is among the inboxes of
 /// `mesh-state`, because the stored permissions let that account subscribe to nothing else.

@@ -46,14 +46,14 @@ const MAX_PLACE: usize = 160;
 
 /// An error and its place, such as `provisioning.files[2].path: is not absolute`. Doesn't repeat the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{what}", shown(place))]
+#[error("{}{what}", place_prefix(place))]
 pub struct FieldError {
     /// The path to the value; empty for the whole document.
     pub place: String,
     pub what: String,
 }
 
-fn shown(place: &str) -> String {
+fn place_prefix(place: &str) -> String {
     if place.is_empty() { String::new() } else { format!("{}: ", escape_bounded(place, MAX_PLACE)) }
 }
 
@@ -68,7 +68,7 @@ impl FieldError {
     }
 }
 
-/// Returns `what` as the problem with a value unless it `is_good`. For [`Fields::checked`].
+/// Returns `what` as the problem with a value unless `is_good` is true. For [`Fields::checked_text`].
 pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'static str> {
     if is_good { Ok(()) } else { Err(what) }
 }
@@ -103,19 +103,17 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The place of a field, for errors.
-    pub(super) fn at(&self, member: &str) -> String {
+    pub(super) fn place_of(&self, member: &str) -> String {
         let member = escape_bounded(member, MAX_MEMBER);
         if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
     }
 
-    /// An error about a field.
-    pub(super) fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
-        FieldError::new(self.at(member), what)
+    pub(super) fn field_error(&self, member: &str, what: impl Into<String>) -> FieldError {
+        FieldError::new(self.place_of(member), what)
     }
 
     pub(crate) fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
-        if is_good { Ok(()) } else { Err(self.fault(member, what)) }
+        if is_good { Ok(()) } else { Err(self.field_error(member, what)) }
     }
 
     /// The JSON of a field, which counts as read from then on.
@@ -123,51 +121,48 @@ impl<'a> Fields<'a> {
         self.members.remove(member).filter(|value| type_name(value.get()) != "null")
     }
 
-    /// An optional string.
     pub(super) fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         if type_name(value.get()) != "string" {
-            return Err(self.fault(member, wrong_type(value.get(), "a string")));
+            return Err(self.field_error(member, wrong_type(value.get(), "a string")));
         }
 
-        serde_json::from_str(value.get()).map(Some).map_err(|_| self.fault(member, "is not a valid string"))
+        serde_json::from_str(value.get())
+            .map(Some)
+            .map_err(|_| self.field_error(member, "is not a valid string"))
     }
 
-    /// A required string.
-    pub(super) fn needed(&mut self, member: &str) -> Result<String, FieldError> {
-        self.text(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    pub(super) fn required_text(&mut self, member: &str) -> Result<String, FieldError> {
+        self.text(member)?.ok_or_else(|| self.field_error(member, "is missing"))
     }
 
-    /// An optional string that must pass `is_good`, which returns the problem otherwise.
-    pub(super) fn checked(
+    pub(super) fn checked_text(
         &mut self,
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
     ) -> Result<Option<String>, FieldError> {
         let Some(text) = self.text(member)? else { return Ok(None) };
 
-        is_good(&text).map_err(|what| self.fault(member, what))?;
+        is_good(&text).map_err(|what| self.field_error(member, what))?;
         Ok(Some(text))
     }
 
-    /// An optional string, converted by `parse`.
-    pub(super) fn parsed<T>(
+    pub(super) fn parsed_text<T>(
         &mut self,
         member: &str,
         parse: impl FnOnce(&str) -> Result<T, &'static str>,
     ) -> Result<Option<T>, FieldError> {
         let Some(text) = self.text(member)? else { return Ok(None) };
 
-        parse(&text).map(Some).map_err(|what| self.fault(member, what))
+        parse(&text).map(Some).map_err(|what| self.field_error(member, what))
     }
 
-    /// Like [`Self::checked`], for a required string.
-    pub(crate) fn needed_checked(
+    pub(crate) fn required_checked_text(
         &mut self,
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
     ) -> Result<String, FieldError> {
-        self.checked(member, is_good)?.ok_or_else(|| self.fault(member, "is missing"))
+        self.checked_text(member, is_good)?.ok_or_else(|| self.field_error(member, "is missing"))
     }
 
     /// A boolean; false if missing.
@@ -175,27 +170,27 @@ impl<'a> Fields<'a> {
         match self.take(member).map(RawValue::get) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(self.fault(member, wrong_type(other, "a boolean"))),
+            Some(other) => Err(self.field_error(member, wrong_type(other, "a boolean"))),
         }
     }
 
     /// An integer from 0 to 2^64-1.
-    pub(super) fn count(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
+    pub(super) fn integer(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         match value.get().parse() {
             Ok(count) if type_name(value.get()) == "number" => Ok(Some(count)),
-            _ => Err(self.fault(member, "is not a non-negative integer")),
+            _ => Err(self.field_error(member, "is not a non-negative integer")),
         }
     }
 
-    pub(crate) fn needed_count(&mut self, member: &str) -> Result<u64, FieldError> {
-        self.count(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    pub(crate) fn required_integer(&mut self, member: &str) -> Result<u64, FieldError> {
+        self.integer(member)?.ok_or_else(|| self.field_error(member, "is missing"))
     }
 
     /// The items of a list with their places; empty if missing.
     pub(super) fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(Vec::new()) };
-        let place = self.at(member);
+        let place = self.place_of(member);
         if type_name(value.get()) != "list" {
             return Err(FieldError::new(place, wrong_type(value.get(), "a list")));
         }
@@ -216,18 +211,17 @@ impl<'a> Fields<'a> {
 
     /// An object; `None` if missing.
     pub(super) fn object(&mut self, member: &str) -> Result<Option<Fields<'a>>, FieldError> {
-        let place = self.at(member);
+        let place = self.place_of(member);
         self.take(member).map(|value| Fields::of(value, place)).transpose()
     }
 
-    /// All fields that have not been read yet, including `null`.
-    pub(super) fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
+    /// Includes fields that are `null`.
+    pub(super) fn into_unread(self) -> impl Iterator<Item = (String, &'a RawValue)> {
         self.members.into_iter()
     }
 
-    /// Adds the places of all fields that have not been read to `unknown`.
-    pub(crate) fn note_unknown(&self, unknown: &mut Vec<String>) {
-        unknown.extend(self.members.keys().map(|member| self.at(member)));
+    pub(crate) fn collect_unknown(&self, unknown: &mut Vec<String>) {
+        unknown.extend(self.members.keys().map(|member| self.place_of(member)));
     }
 }
 

@@ -90,11 +90,13 @@ impl Bound {
     pub fn read(value: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(value, &Limits::FRAME)?;
 
-        match fields.needed("state")?.as_str() {
+        match fields.required_text("state")?.as_str() {
             "refused" => Ok(Self::Refused { reason: fields.text("reason")?.unwrap_or_default() }),
             "bound" => {
                 let values = match fields.object("values")? {
-                    Some(inner) => inner.rest().map(|(name, value)| (name, Json::from(value))).collect(),
+                    Some(inner) => {
+                        inner.into_unread().map(|(name, value)| (name, Json::from(value))).collect()
+                    }
                     None => BTreeMap::new(),
                 };
 
@@ -104,7 +106,7 @@ impl Bound {
                     values,
                 }))
             }
-            _ => Err(fields.fault("state", "must be `bound` or `refused`")),
+            _ => Err(fields.field_error("state", "must be `bound` or `refused`")),
         }
     }
 

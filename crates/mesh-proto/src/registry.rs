@@ -159,35 +159,35 @@ impl RegistryEntry {
             )
         })?;
         let mut fields = Fields::read(value, &Limits::EVENT)?;
-        if fields.needed("kind")? != kind.name() {
-            return Err(fields.fault("kind", "does not match the entry's key"));
+        if fields.required_text("kind")? != kind.name() {
+            return Err(fields.field_error("kind", "does not match the entry's key"));
         }
 
-        let owner = fields.needed("owner")?;
-        let mut inner = fields.object("source")?.ok_or_else(|| fields.fault("source", "is missing"))?;
+        let owner = fields.required_text("owner")?;
+        let mut inner = fields.object("source")?.ok_or_else(|| fields.field_error("source", "is missing"))?;
 
         // Only names can vary. The type of source is always that of the kind's default entry.
         let source = match Self::default_of(kind, None).source {
-            ValueSource::Plan => match inner.needed("plan")?.as_str() {
+            ValueSource::Plan => match inner.required_text("plan")?.as_str() {
                 "placement" => ValueSource::Plan,
-                _ => return Err(inner.fault("plan", "must be `placement`")),
+                _ => return Err(inner.field_error("plan", "must be `placement`")),
             },
             ValueSource::Bucket(_) => {
                 // Any valid name can stand in for the provider's.
-                let bucket = inner.needed_checked("bucket", |text| {
+                let bucket = inner.required_checked_text("bucket", |text| {
                     ensure(is_bucket_name(&text.replace(PROVIDER, "p")), "is not a valid bucket name")
                 })?;
                 if let Some(pattern) = inner.text("key")?
                     && Some(pattern.as_str()) != key_pattern(kind)
                 {
-                    return Err(inner.fault("key", "is not the key pattern for this kind of value"));
+                    return Err(inner.field_error("key", "is not the key pattern for this kind of value"));
                 }
                 ValueSource::Bucket(bucket)
             }
             ValueSource::Vault(_) => ValueSource::Vault(VaultSource {
-                request: inner.needed_checked("request", subject)?,
-                changed: inner.needed_checked("changed", subject)?,
-                stream: inner.needed_checked("stream", |text| {
+                request: inner.required_checked_text("request", check_subject)?,
+                changed: inner.required_checked_text("changed", check_subject)?,
+                stream: inner.required_checked_text("stream", |text| {
                     ensure(is_bucket_name(text), "is not a valid stream name")
                 })?,
                 box_key: inner.text("box-key")?,
@@ -220,7 +220,7 @@ const fn key_pattern(kind: Kind) -> Option<&'static str> {
 }
 
 /// Checks for a subject without wildcards.
-fn subject(text: &str) -> Result<(), &'static str> {
+fn check_subject(text: &str) -> Result<(), &'static str> {
     let is_token = |token: &str| {
         !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'*' | b'>'))
     };

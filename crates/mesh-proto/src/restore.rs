@@ -23,7 +23,7 @@ pub const APPLY_NOW: &str = "quartermaster-mesh apply DIR --now";
 const MAX_NAMED: usize = 8;
 
 /// Whether a declaration has lost a change. `changes` are its latest serial numbers for a module, the oldest
-/// first, so they say nothing about earlier ones.
+/// first, so a change before the first of them doesn't count as lost.
 pub fn lacks_change(changes: &[u64], change: u64) -> bool {
     changes.first().is_some_and(|oldest| change > *oldest) && !changes.contains(&change)
 }
@@ -56,8 +56,8 @@ pub struct ModuleHistory {
 }
 
 impl ModuleHistory {
-    /// It leaves out the oldest change. For a module that an earlier release has stored, that is the serial
-    /// number of the whole declaration, which rises with the changes of other modules too.
+    /// The digest leaves out the oldest change. For a module that an earlier release has stored, that change
+    /// is the serial number of the whole declaration, which rises with the changes of other modules too.
     pub fn id(&self) -> TextId {
         let later_changes = self.changes.get(1..).unwrap_or_default();
         TextId::of(encode(&(later_changes, &self.secrets, self.batch, self.is_rolling_out)))
@@ -67,20 +67,21 @@ impl ModuleHistory {
 /// The highest versions of a secret that a machine has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedVersions {
-    /// That of an answer, for which the values of all groups count.
+    /// The version of the vault's answer, for which the values of all groups count.
     pub answer: u64,
-    /// That of the machine's own value, as in [`super::revision::SecretContext::source_version`]; 0 if it
-    /// isn't known.
+    /// The version of the machine's own value, as in [`super::revision::SecretContext::source_version`]; 0 if
+    /// it isn't known.
     pub source: u64,
 }
 
-/// Why a machine keeps the files of a module.
+/// The inputs of a module that are newer on a machine than in a restored backup. The machine keeps its files
+/// because of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NewerInputs {
-    /// It has had a plan or values that were declared later than those on the broker.
+    /// The machine has had a plan or values that were declared later than those on the broker.
     pub has_declaration: bool,
-    /// If it refuses the assignment on the broker: the serial number of its own.
+    /// The serial number of the machine's own assignment, if it refuses the one on the broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serial: Option<u64>,
     /// The secrets of which the vault has offered an older value, or none.
@@ -90,7 +91,7 @@ pub struct NewerInputs {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedSecret {
     pub node: String,
-    /// As the machine requests it.
+    /// The name with which the machine requests the secret.
     pub name: String,
     pub versions: UsedVersions,
 }
@@ -122,7 +123,7 @@ pub struct ModuleLoss {
     pub has_lost_revision: bool,
     /// The names that an operator must set again.
     pub secrets: BTreeSet<String>,
-    /// Those whose loss the vault knows, so that no machine gets the older value.
+    /// The secrets that the vault knows to be lost. It gives no machine their older values.
     pub withheld: BTreeSet<String>,
     /// Some of the machines that have reported the loss.
     pub machines: BTreeSet<String>,
@@ -138,7 +139,7 @@ pub struct LossesRequest {
 /// `serve` sends it on the subject of [`super::rollout::ServiceRequest`], without a reply subject.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LossesAnswer {
-    /// That of the request.
+    /// The `id` of the [`LossesRequest`].
     pub id: u32,
     /// By module; `None` if `serve` could not find out.
     pub losses: Option<BTreeMap<String, ModuleLoss>>,

@@ -47,7 +47,8 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rollback: bool,
     /// The serial numbers of the module's latest changes when this was written, the oldest first. They show a
-    /// machine that the declaration is from a backup. No manifest is written again because of them.
+    /// machine that the declaration is from a backup. A difference in them alone doesn't cause the manifest
+    /// to be rewritten.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<u64>,
 }
@@ -105,7 +106,7 @@ impl AssignmentScope {
 pub fn secret_names(shared: &str, node: &str, groups: &[String]) -> Vec<String> {
     let mut names = Vec::new();
 
-    // No machine gets a group's value by having its name.
+    // A machine that is named like a group must not get that group's value.
     if !node.starts_with('@') {
         names.push(format!("{shared}/{node}"));
     }
@@ -124,7 +125,7 @@ pub fn split_target(name: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Whether a secret is that of a single machine other than `node`.
+/// Whether a secret is stored for a single machine other than `node`.
 pub fn is_for_other_machine(name: &str, node: &str) -> bool {
     let (_, target) = split_target(name);
     target.is_some_and(|target| target != node && !target.starts_with('@'))
@@ -158,7 +159,8 @@ pub struct SecretContext {
     /// The answer has no value, because the vault's store or the declaration is from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
-    /// The machine had its turn in a rollout, and gets the value from before it again. Nothing was set since.
+    /// A rollout had updated the machine and was rolled back, so the machine gets the earlier value again. No
+    /// value was set since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rolled_back: bool,
 }
@@ -195,9 +197,9 @@ pub struct ActiveBatches {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleBatches {
     pub active: ActiveBatches,
-    /// Those that no machine gets until they are declared.
+    /// No machine gets these batches until they are declared.
     pub prepared: Vec<BatchId>,
-    /// The latest that were declared and then stored or staged.
+    /// The latest batches that were declared and then stored or staged.
     pub applied: Vec<BatchId>,
 }
 

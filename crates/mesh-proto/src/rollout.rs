@@ -74,10 +74,10 @@ impl RolloutPolicy {
 
     pub(super) fn read(mut fields: Fields<'_>) -> Result<Self, FieldError> {
         let policy = Self {
-            max_parallel: parsed(&mut fields, "max_parallel", "1%")?,
-            min_healthy_time: parsed(&mut fields, "min_healthy_time", "30s")?,
-            max_failures: fields.count("max_failures")?.unwrap_or(1),
-            offline_timeout: parsed(&mut fields, "offline_timeout", "10m")?,
+            max_parallel: parse_or_default(&mut fields, "max_parallel", "1%")?,
+            min_healthy_time: parse_or_default(&mut fields, "min_healthy_time", "30s")?,
+            max_failures: fields.integer("max_failures")?.unwrap_or(1),
+            offline_timeout: parse_or_default(&mut fields, "offline_timeout", "10m")?,
             check: fields.texts("check")?.into_iter().map(|(_, word)| word).collect(),
             is_default: false,
         };
@@ -85,7 +85,7 @@ impl RolloutPolicy {
 
         // Ignoring a misspelled field would silently turn off a safeguard.
         let mut unknown = Vec::new();
-        fields.note_unknown(&mut unknown);
+        fields.collect_unknown(&mut unknown);
         if let Some(place) = unknown.pop() {
             let what =
                 "is not one of max_parallel, min_healthy_time, max_failures, offline_timeout and check";
@@ -97,13 +97,13 @@ impl RolloutPolicy {
 }
 
 /// Parses a field that is a JSON string or number, or `default` if it is missing.
-fn parsed<T: FromStr<Err = &'static str>>(
+fn parse_or_default<T: FromStr<Err = &'static str>>(
     fields: &mut Fields<'_>,
     member: &str,
     default: &str,
 ) -> Result<T, FieldError> {
     let text = fields.take(member).map_or(default, |value| value.get().trim_matches('"'));
-    text.parse().map_err(|what| fields.fault(member, what))
+    text.parse().map_err(|what| fields.field_error(member, what))
 }
 
 /// How many machines may be changed and not yet healthy.
@@ -202,14 +202,15 @@ pub struct HealthRequest {
     /// In a status poll: the `inputs_id` of each module that the machine should have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<TextId>,
-    /// The `state` of the `StatusPollReply` that the sender has. It only asks for a `RecheckReply`.
+    /// The `state` of the `StatusPollReply` that the sender has kept. If it is set, the reply is a
+    /// `RecheckReply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<TextId>,
     /// Set by every sender that can read a `ChangeHealth`. Clients of 0.6.0 only send one if it is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_verdict: bool,
-    /// The request is from `--wait`, and doesn't begin a turn in a rollout. That command asks about the
-    /// collectors of the module's items separately.
+    /// The request is from `--wait`, and doesn't start the update of this machine in a rollout. That command
+    /// asks about the collectors of the module's items separately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outside_rollout: bool,
     /// Asks for the versions of the client and the engine. Clients of 0.6.0 ignore it.
@@ -315,7 +316,7 @@ pub struct SignedText {
     pub signature: String,
 }
 
-/// Why a [`SignedText`] doesn't count.
+/// Why a [`SignedText`] is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum SignedTextError {
     #[error(transparent)]
@@ -341,7 +342,7 @@ pub struct VaultStatus {
     /// The key for operators' requests, in base64. It changes with each start, and is signed with a key
     /// derived from that of the vault's account.
     pub key: SignedText,
-    /// What is wrong with it.
+    /// What is wrong with the vault, if anything.
     pub problem: Option<String>,
     /// The secrets whose latest change was rolled back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -350,7 +351,8 @@ pub struct VaultStatus {
     pub version: ProgramVersion,
 }
 
-/// A request to the vault. Only the controller's signature lets one choose a value, and none can read one.
+/// A request to the vault. A request can only set a value with the controller's signature, and no request can
+/// read a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceRequest {

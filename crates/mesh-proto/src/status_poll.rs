@@ -65,7 +65,7 @@ pub struct StatusPollReply {
     /// They are not in `modules`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub confirmed: BTreeMap<String, BTreeMap<String, u64>>,
-    /// The modules whose files it keeps, because they are newer than a backup that was restored.
+    /// The modules whose files the machine keeps, because they are newer than a backup that was restored.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub newer: BTreeMap<String, NewerInputs>,
     /// For the modules in `modules`: the serial number of the latest change that their files have had. It shows

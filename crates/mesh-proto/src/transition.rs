@@ -46,8 +46,8 @@ pub struct Transition {
     /// Paths that may be written although another module still declares them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Handover>,
-    /// The digests of the paths that only a revision which was rolled back has declared. A rollback without this
-    /// list applies to all paths.
+    /// The digests of the paths that were only declared by a revision that was rolled back. A rollback
+    /// without this list applies to all paths.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undone: Option<BTreeSet<TextId>>,
     /// The digests of the paths that have left with `--keep-files`, in this change or an earlier one. A machine
@@ -83,7 +83,7 @@ pub struct Arrival {
 }
 
 impl Transition {
-    /// Notes which paths stay on the machine although the plan, which had `old_paths`, now only has `new_paths`.
+    /// Records the paths that stay on the machine although the plan no longer declares them.
     pub fn note_kept(&mut self, old: &Self, old_paths: &BTreeSet<TextId>, new_paths: &BTreeSet<TextId>) {
         let newly_kept = old_paths.iter().filter(|_| self.cause == ChangeCause::Keep);
         self.kept =
@@ -94,7 +94,8 @@ impl Transition {
         self.kept.contains(&TextId::of(path))
     }
 
-    /// Whether a rollback takes this path away. Other paths were dropped before the change that it takes back.
+    /// Whether a rollback removes this path. Other paths had already left the plan before the change that is
+    /// rolled back.
     pub fn undoes(&self, path: &str) -> bool {
         self.undone
             .as_ref()
@@ -126,7 +127,7 @@ impl Transition {
         }
 
         let text = STANDARD.encode(encode(&self));
-        let signature = sign(seed, serial, &purpose(subject), text.as_bytes());
+        let signature = sign(seed, serial, &signed_subject(subject), text.as_bytes());
         Some(format!("{signature} {text}"))
     }
 
@@ -145,7 +146,7 @@ impl Transition {
         subject: &str,
     ) -> Result<(), SignatureError> {
         let (signature, text) = header.split_once(' ').ok_or(SignatureError::Malformed)?;
-        let signed_serial = verify(Some(signature), pins, &purpose(subject), text.as_bytes())?;
+        let signed_serial = verify(Some(signature), pins, &signed_subject(subject), text.as_bytes())?;
 
         if signed_serial == serial { Ok(()) } else { Err(SignatureError::Mismatch) }
     }
@@ -153,7 +154,7 @@ impl Transition {
 
 /// What is signed in place of the subject. No subject has a space, so this signature can't pass for that of
 /// an entry.
-fn purpose(subject: &str) -> String {
+fn signed_subject(subject: &str) -> String {
     format!("transition {subject}")
 }
 

@@ -137,11 +137,11 @@ impl GetRequest {
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(body, &Limits::EVENT)?;
-        let name = fields.needed("name")?.parse()?;
-        let key = STANDARD.decode(fields.needed("key")?).ok().and_then(|key| key.try_into().ok());
-        let key = key.ok_or_else(|| fields.fault("key", "is not 32 bytes in base64"))?;
-        let revision = fields.count("revision")?.unwrap_or_default();
-        let nonce = fields.count("nonce")?.unwrap_or_default();
+        let name = fields.required_text("name")?.parse()?;
+        let key = STANDARD.decode(fields.required_text("key")?).ok().and_then(|key| key.try_into().ok());
+        let key = key.ok_or_else(|| fields.field_error("key", "is not 32 bytes in base64"))?;
+        let revision = fields.integer("revision")?.unwrap_or_default();
+        let nonce = fields.integer("nonce")?.unwrap_or_default();
 
         Ok(Self { name, key, revision, nonce })
     }
@@ -212,7 +212,7 @@ impl GetReply {
         match (fields.text("box")?, absent, refused, unproven) {
             (Some(text), None, None, None) => {
                 let sealed = read_box(&fields, &text, ANSWER_HEAD + MAX_VALUE)?;
-                let version = fields.needed_count("version")?;
+                let version = fields.required_integer("version")?;
                 Ok(Self::Sealed { sealed, version })
             }
             (None, Some(reason), None, None) => Ok(Self::Absent { reason }),
@@ -230,11 +230,11 @@ fn reason(fields: &mut Fields<'_>, member: &str) -> Result<Option<String>, Field
 
 /// Decodes a sealed box whose content has at most `max` bytes.
 fn read_box(fields: &Fields<'_>, text: &str, max: usize) -> Result<Vec<u8>, FieldError> {
-    let sealed = STANDARD.decode(text).map_err(|_| fields.fault("box", "is not valid base64"))?;
+    let sealed = STANDARD.decode(text).map_err(|_| fields.field_error("box", "is not valid base64"))?;
     if (BOX_OVERHEAD..=BOX_OVERHEAD + max).contains(&sealed.len()) {
         Ok(sealed)
     } else {
-        Err(fields.fault("box", "has the wrong length for a sealed box"))
+        Err(fields.field_error("box", "has the wrong length for a sealed box"))
     }
 }
 
@@ -255,8 +255,8 @@ impl PutRequest {
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(body, &Limits::FRAME)?;
-        let name = fields.needed("name")?.parse()?;
-        let text = fields.needed("box")?;
+        let name = fields.required_text("name")?.parse()?;
+        let text = fields.required_text("box")?;
         Ok(Self { name, sealed: read_box(&fields, &text, MAX_VALUE)? })
     }
 }
@@ -285,7 +285,7 @@ impl PutReply {
     /// The reply doesn't have exactly one of `version` and `refused`.
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
         let mut fields = Fields::read(body, &Limits::EVENT)?;
-        match (fields.count("version")?, reason(&mut fields, "refused")?) {
+        match (fields.integer("version")?, reason(&mut fields, "refused")?) {
             (Some(version), None) => Ok(Self::Stored { version }),
             (None, Some(reason)) => Ok(Self::Refused { reason }),
             _ => Err(FieldError::new("", "must have either `version` or `refused`")),

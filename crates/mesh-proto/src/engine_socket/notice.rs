@@ -23,17 +23,18 @@ pub struct RevisionNotice {
     pub plan: String,
     /// The sequence number of that entry. It shows whether the client or the engine is behind.
     pub revision: u64,
-    /// As in `RevisionId`.
+    /// See [`RevisionId::values`].
     pub values: Option<TextId>,
     /// The manifest is that of a rollback.
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
     pub is_blocked: bool,
-    /// A digest of all that the files were rendered from, if that includes secrets or the items of other
-    /// modules.
+    /// A digest of everything that the files were rendered from. Only set if that includes secrets or the
+    /// items of other modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<TextId>,
-    /// The same, if the files only change because secrets or items were rolled back.
+    /// Like `inputs`, but only set if the files change for no other reason than that secrets or items were
+    /// rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone_files: Option<TextId>,
 }

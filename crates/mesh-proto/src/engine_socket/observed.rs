@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::line;
+use super::encode_line;
 use crate::health::{Observation, UnitCondition};
 use crate::message::decode;
 use crate::rollout::ProgramHealth;
@@ -30,7 +30,7 @@ impl CheckReply {
             |condition: &_| if let UnitCondition::Running(id) = condition { Some(id.clone()) } else { None };
         let units = observed.units.iter().map(|(unit, condition)| (unit.clone(), invocation(condition)));
         let programs = ProgramHealth { units: units.collect(), check_error: observed.check_error.clone() };
-        line(&Self { id, ok: CheckResult { programs, observed: Some(observed) } })
+        encode_line(&Self { id, ok: CheckResult { programs, observed: Some(observed) } })
     }
 
     /// Returns `None` if the engine has rejected the request.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, RequestCode, line};
+use super::{Failure, RequestCode, encode_line};
 use crate::message::decode;
 
 /// The modules that are assigned files or aren't completely removed, with the reason if their removal has
@@ -35,7 +35,7 @@ impl RemainingReply {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        line(self)
+        encode_line(self)
     }
 
     /// The modules in a reply; `None` if the engine can't say.

@@ -42,10 +42,10 @@ impl Plan {
         ];
 
         let mut plan = self.clone();
-        let placed = plan.placement.entry(Kind::Machine).or_default();
+        let machine_values = plan.placement.entry(Kind::Machine).or_default();
         for (name, value) in values {
             if let Some(value) = Json::read(&value.to_string()) {
-                placed.entry(name.to_owned()).or_insert(value);
+                machine_values.entry(name.to_owned()).or_insert(value);
             }
         }
         Cow::Owned(plan)

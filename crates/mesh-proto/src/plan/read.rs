@@ -22,8 +22,7 @@ use crate::rollout::RolloutPolicy;
 use crate::value::Json;
 use crate::{FieldError, key};
 
-/// Places of unknown fields.
-type Unknown = Vec<String>;
+type UnknownPlaces = Vec<String>;
 
 /// Decodes an entry of the assignments bucket.
 ///
@@ -39,16 +38,16 @@ pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<Strin
 
     for (member, expected) in [("node", &node), ("module", &module)] {
         if fields.text(member)?.as_ref() != Some(expected) {
-            return Err(fields.fault(member, "does not match the entry's key"));
+            return Err(fields.field_error(member, "does not match the entry's key"));
         }
-        check_name(expected).map_err(|what| fields.fault(member, what))?;
+        check_name(expected).map_err(|what| fields.field_error(member, what))?;
     }
 
-    let mut unknown = Unknown::new();
-    let place = fields.at("provisioning");
+    let mut unknown = UnknownPlaces::new();
+    let place = fields.place_of("provisioning");
     let planned = match fields.take("provisioning") {
         None => Planned::Nothing,
-        Some(value) => match Fields::of(value, place).and_then(|fields| plan(fields, &mut unknown)) {
+        Some(value) => match Fields::of(value, place).and_then(|fields| read_plan(fields, &mut unknown)) {
             Ok(plan) => Planned::Plan(Box::new(plan)),
             Err(fault) => Planned::Unreadable(fault),
         },
@@ -68,8 +67,8 @@ pub struct ModuleFile {
     pub placement: Placement,
     pub contents: Contents,
     pub validators: Validators,
-    /// The paths of the Jinja files that don't name their rules. They have Ansible's in `contents`, but keep
-    /// those of a stored plan.
+    /// The paths of the Jinja files that don't choose a set of rules. `contents` gives them Ansible's rules,
+    /// but a file that is already in a stored plan keeps the rules that it has there.
     pub without_rules: BTreeSet<String>,
     pub source: ModuleSource,
 }
@@ -90,15 +89,15 @@ impl ModuleFile {
 /// The first problem found.
 pub fn read_module_file(text: &[u8]) -> Result<(ModuleFile, Vec<String>), FieldError> {
     let mut fields = Fields::read(text, &Limits::FRAME)?;
-    let mut unknown = Unknown::new();
+    let mut unknown = UnknownPlaces::new();
 
-    let (reference, digest) = templates(&mut fields, &mut unknown)?;
-    let placement = placement(&mut fields, &mut unknown)?;
-    let contents = contents(Origin::ModuleFile, &mut fields, &mut unknown)?;
-    fields.note_unknown(&mut unknown);
+    let (reference, digest) = read_templates(&mut fields, &mut unknown)?;
+    let placement = read_placement(&mut fields, &mut unknown)?;
+    let contents = read_contents(Origin::ModuleFile, &mut fields, &mut unknown)?;
+    fields.collect_unknown(&mut unknown);
 
     // The files' `validate` commands are not part of `Contents`, so they take a second pass.
-    let validators = validators::of_plan(Fields::read(text, &Limits::FRAME)?)?;
+    let validators = validators::read_plan_validators(Fields::read(text, &Limits::FRAME)?)?;
     let without_rules = paths_without_rules(Fields::read(text, &Limits::FRAME)?)?;
     let source = ModuleSource::new("module.json", text, unknown.clone());
     Ok((ModuleFile { reference, digest, placement, contents, validators, without_rules, source }, unknown))
@@ -108,54 +107,55 @@ fn paths_without_rules(mut module: Fields<'_>) -> Result<BTreeSet<String>, Field
     let mut paths = BTreeSet::new();
     for (place, file) in module.list("files")? {
         let mut file = Fields::of(file, place)?;
-        if mode_without_template(&file.needed("owner-at-runtime")?).is_some() {
+        if mode_without_template(&file.required_text("owner-at-runtime")?).is_some() {
             continue;
         }
         let choice = file_template(&mut file, Origin::ModuleFile)?;
         if choice.engine == TemplateEngine::Jinja && !choice.names_rules {
-            paths.insert(file.needed("path")?);
+            paths.insert(file.required_text("path")?);
         }
     }
     Ok(paths)
 }
 
-fn plan(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Plan, FieldError> {
-    let templates = match templates(&mut fields, unknown)? {
+fn read_plan(mut fields: Fields<'_>, unknown: &mut UnknownPlaces) -> Result<Plan, FieldError> {
+    let templates = match read_templates(&mut fields, unknown)? {
         (Some(reference), Some(digest)) => Templates { reference, digest },
-        (None, _) => return Err(fields.fault("templates.reference", "is missing")),
-        (_, None) => return Err(fields.fault("templates.digest", "is missing")),
+        (None, _) => return Err(fields.field_error("templates.reference", "is missing")),
+        (_, None) => return Err(fields.field_error("templates.digest", "is missing")),
     };
-    let placement = placement(&mut fields, unknown)?;
-    let contents = contents(Origin::Assignment, &mut fields, unknown)?;
+    let placement = read_placement(&mut fields, unknown)?;
+    let contents = read_contents(Origin::Assignment, &mut fields, unknown)?;
 
-    fields.note_unknown(unknown);
+    fields.collect_unknown(unknown);
     Ok(Plan { templates, placement, contents })
 }
 
-fn templates(
+fn read_templates(
     fields: &mut Fields<'_>,
-    unknown: &mut Unknown,
+    unknown: &mut UnknownPlaces,
 ) -> Result<(Option<Reference>, Option<Digest>), FieldError> {
     let Some(mut inner) = fields.object("templates")? else { return Ok((None, None)) };
 
-    let reference = inner.parsed("reference", str::parse)?;
-    let digest = inner.parsed("digest", str::parse)?;
-    inner.note_unknown(unknown);
+    let reference = inner.parsed_text("reference", str::parse)?;
+    let digest = inner.parsed_text("digest", str::parse)?;
+    inner.collect_unknown(unknown);
     Ok((reference, digest))
 }
 
 /// Reads the values that the plan carries itself, such as ports and directories.
-fn placement(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Placement, FieldError> {
+fn read_placement(fields: &mut Fields<'_>, unknown: &mut UnknownPlaces) -> Result<Placement, FieldError> {
     let Some(mut inner) = fields.object("placement")? else { return Ok(Placement::new()) };
 
     let mut placement = Placement::new();
     for kind in Kind::PLACEMENT {
         if let Some(values) = inner.object(kind.name())? {
-            placement.insert(kind, values.rest().map(|(name, value)| (name, Json::from(value))).collect());
+            placement
+                .insert(kind, values.into_unread().map(|(name, value)| (name, Json::from(value))).collect());
         }
     }
 
-    inner.note_unknown(unknown);
+    inner.collect_unknown(unknown);
     Ok(placement)
 }
 
@@ -170,36 +170,43 @@ struct UsedNames {
 }
 
 impl UsedNames {
-    fn path(&mut self, fields: &Fields<'_>, path: &str) -> Result<(), FieldError> {
+    fn add_path(&mut self, fields: &Fields<'_>, path: &str) -> Result<(), FieldError> {
         let is_new = self.paths.insert(path.to_owned());
         fields.ensure(is_new, "path", "is listed twice")
     }
 
-    fn secret(&mut self, fields: &Fields<'_>, name: &str) -> Result<(), FieldError> {
+    fn add_secret(&mut self, fields: &Fields<'_>, name: &str) -> Result<(), FieldError> {
         let is_new = self.secrets.insert(name.to_owned());
         fields.ensure(is_new, "name", "is already used by another secret of this plan")
     }
 }
 
-fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, FieldError> {
-    let mut seen = UsedNames::default();
+fn read_contents(
+    origin: Origin,
+    fields: &mut Fields<'_>,
+    unknown: &mut UnknownPlaces,
+) -> Result<Contents, FieldError> {
+    let mut used_names = UsedNames::default();
     let mut files = Vec::new();
     let mut paths = Vec::new();
-    each(fields, "files", unknown, |inner, unknown| {
-        let path = inner.needed_checked("path", check_path)?;
-        seen.path(inner, &path)?;
+    read_each_object(fields, "files", unknown, |inner, unknown| {
+        let path = inner.required_checked_text("path", check_path)?;
+        used_names.add_path(inner, &path)?;
 
-        let mode = inner.needed("owner-at-runtime")?;
+        let mode = inner.required_text("owner-at-runtime")?;
         match mode_without_template(&mode) {
             Some(write) => paths.push(path_without_template(path, write, inner, unknown)?),
-            None => files.push(file(origin, path, &mode, inner, unknown)?),
+            None => files.push(read_file(origin, path, &mode, inner, unknown)?),
         }
         Ok(())
     })?;
 
-    let secrets = each(fields, "secrets", unknown, |inner, unknown| secret(inner, unknown, &mut seen))?;
-    let provisions =
-        each(fields, "provisions", unknown, |inner, unknown| provision(inner, unknown, &mut seen))?;
+    let secrets = read_each_object(fields, "secrets", unknown, |inner, unknown| {
+        read_secret(inner, unknown, &mut used_names)
+    })?;
+    let provisions = read_each_object(fields, "provisions", unknown, |inner, unknown| {
+        read_provision(inner, unknown, &mut used_names)
+    })?;
 
     let mut provides = Vec::new();
     for (place, name) in fields.texts("provides")? {
@@ -207,56 +214,63 @@ fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> R
         provides.push(name);
     }
 
-    let items = each(fields, "items", unknown, |inner, unknown| item(inner, unknown, &mut seen))?;
-    let collections = each(fields, "collections", unknown, |inner, _| collection(inner, &mut seen))?;
+    let items = read_each_object(fields, "items", unknown, |inner, unknown| {
+        read_item(inner, unknown, &mut used_names)
+    })?;
+    let collections =
+        read_each_object(fields, "collections", unknown, |inner, _| read_collection(inner, &mut used_names))?;
     let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
 
     Ok(Contents { files, paths, secrets, provisions, provides, items, collections, rollout })
 }
 
 /// Reads an item that the module contributes to a collection.
-fn item(inner: &mut Fields<'_>, unknown: &mut Unknown, seen: &mut UsedNames) -> Result<ItemPlan, FieldError> {
-    // Items have no other engine. Naming it says that a template which looks like Jinja is none.
+fn read_item(
+    inner: &mut Fields<'_>,
+    unknown: &mut UnknownPlaces,
+    used_names: &mut UsedNames,
+) -> Result<ItemPlan, FieldError> {
+    // Items have no other engine. Naming the engine confirms that a template is not Jinja although it looks
+    // like it.
     if inner.take("engine").is_some_and(|engine| engine.get() != r#""placeholders""#) {
-        unknown.push(inner.at("engine"));
+        unknown.push(inner.place_of("engine"));
     }
 
     let item = ItemPlan {
-        collection: inner.needed_checked("collection", check_line)?,
-        template: inner.needed_checked("template", check_line)?,
+        collection: inner.required_checked_text("collection", check_line)?,
+        template: inner.required_checked_text("template", check_line)?,
         format: text_format(inner)?,
     };
 
-    let is_new = seen.item_collections.insert(item.collection.clone());
+    let is_new = used_names.item_collections.insert(item.collection.clone());
     inner.ensure(is_new, "collection", "is listed twice")?;
     Ok(item)
 }
 
 /// Reads a collection that this module uses, with the syntax of the comments that name contributors.
-fn collection(inner: &mut Fields<'_>, seen: &mut UsedNames) -> Result<CollectionPlan, FieldError> {
+fn read_collection(inner: &mut Fields<'_>, used_names: &mut UsedNames) -> Result<CollectionPlan, FieldError> {
     let found = CollectionPlan {
-        collection: inner.needed_checked("collection", check_line)?,
-        comment: inner.needed_checked("comment", check_comment)?,
-        comment_end: inner.checked("comment-end", check_comment)?.filter(|end| !end.is_empty()),
+        collection: inner.required_checked_text("collection", check_line)?,
+        comment: inner.required_checked_text("comment", check_comment)?,
+        comment_end: inner.checked_text("comment-end", check_comment)?.filter(|end| !end.is_empty()),
     };
 
-    let is_new = seen.collections.insert(found.collection.clone());
+    let is_new = used_names.collections.insert(found.collection.clone());
     inner.ensure(is_new, "collection", "is listed twice")?;
     Ok(found)
 }
 
-/// Reads a list of objects.
-fn each<T>(
+fn read_each_object<T>(
     fields: &mut Fields<'_>,
     member: &str,
-    unknown: &mut Unknown,
-    mut read: impl FnMut(&mut Fields<'_>, &mut Unknown) -> Result<T, FieldError>,
+    unknown: &mut UnknownPlaces,
+    mut read: impl FnMut(&mut Fields<'_>, &mut UnknownPlaces) -> Result<T, FieldError>,
 ) -> Result<Vec<T>, FieldError> {
     let mut found = Vec::new();
     for (place, item) in fields.list(member)? {
         let mut inner = Fields::of(item, place)?;
         found.push(read(&mut inner, unknown)?);
-        inner.note_unknown(unknown);
+        inner.collect_unknown(unknown);
     }
     Ok(found)
 }
@@ -270,40 +284,39 @@ fn path_without_template(
     path: String,
     write: WriteMode,
     fields: &mut Fields<'_>,
-    unknown: &mut Unknown,
+    unknown: &mut UnknownPlaces,
 ) -> Result<PathPlan, FieldError> {
     let for_content = ["template", "jinja", "jinja2", "engine", "filters", "format", "managed"];
-    let others: &[&str] =
+    let forbidden_for_mode: &[&str] =
         if write == WriteMode::Absent { &["owner", "group", "mode"] } else { &["validate"] };
-    for member in for_content.iter().chain(others) {
+    for member in for_content.iter().chain(forbidden_for_mode) {
         if fields.take(member).is_some() {
-            return Err(
-                fields.fault(member, format!("is not allowed with owner-at-runtime `{}`", write.as_str()))
-            );
+            return Err(fields
+                .field_error(member, format!("is not allowed with owner-at-runtime `{}`", write.as_str())));
         }
     }
-    validators::of_file(fields)?;
+    validators::read_file_validator(fields)?;
 
     let attributes = Attributes {
-        owner: fields.checked("owner", check_account)?,
-        group: fields.checked("group", check_account)?,
-        mode: fields.parsed("mode", |text| {
+        owner: fields.checked_text("owner", check_account)?,
+        group: fields.checked_text("group", check_account)?,
+        mode: fields.parsed_text("mode", |text| {
             Mode::parse_for_directory(text).ok_or("must be an octal mode up to 3777, such as 0750")
         })?,
     };
-    Ok(PathPlan { path, write, on_change: on_change(fields, unknown)?, attributes })
+    Ok(PathPlan { path, write, on_change: read_on_change(fields, unknown)?, attributes })
 }
 
-fn file(
+fn read_file(
     origin: Origin,
     path: String,
     mode: &str,
     fields: &mut Fields<'_>,
-    unknown: &mut Unknown,
+    unknown: &mut UnknownPlaces,
 ) -> Result<FilePlan, FieldError> {
     let TemplateChoice { template, engine, filters, .. } = file_template(fields, origin)?;
     // The command is only checked here, because it is not part of a `FilePlan`.
-    validators::of_file(fields)?;
+    validators::read_file_validator(fields)?;
 
     let managed = fields.object("managed")?;
     let format = text_format(fields)?;
@@ -314,13 +327,15 @@ fn file(
     let write = match (mode.strip_suffix(MODE_SUFFIX).unwrap_or(mode), managed) {
         ("owned", None) => WriteMode::Owned,
         ("seed", None) => WriteMode::Seed,
-        ("managed", Some(inner)) => WriteMode::Managed(managed_part(inner, unknown)?),
-        ("managed", None) => return Err(fields.fault("managed", "is missing")),
+        ("managed", Some(inner)) => WriteMode::Managed(read_managed_part(inner, unknown)?),
+        ("managed", None) => return Err(fields.field_error("managed", "is missing")),
         ("owned" | "seed", Some(_)) => {
-            return Err(fields.fault("managed", "requires owner-at-runtime `managed`"));
+            return Err(fields.field_error("managed", "requires owner-at-runtime `managed`"));
         }
         _ => {
-            return Err(fields.fault("owner-at-runtime", "must be owned, seed, managed, absent or directory"));
+            return Err(
+                fields.field_error("owner-at-runtime", "must be owned, seed, managed, absent or directory")
+            );
         }
     };
 
@@ -329,8 +344,8 @@ fn file(
         template,
         engine,
         write,
-        attributes: attributes(fields)?,
-        on_change: on_change(fields, unknown)?,
+        attributes: read_attributes(fields)?,
+        on_change: read_on_change(fields, unknown)?,
         filters,
         format,
     })
@@ -349,22 +364,22 @@ struct TemplateChoice {
     engine: TemplateEngine,
     /// Whether placeholders can have filters. For Jinja, whether the results are those of Ansible.
     filters: bool,
-    /// The template is named by `jinja` or `jinja2`.
+    /// True if the template is named by the field `jinja` or `jinja2`.
     names_rules: bool,
 }
 
 /// Jinja has two sets of rules: those of Ansible, and those of version 0.2.0. In a module's file, `engine:
 /// jinja` is read as Ansible's. An assignment keeps the meaning that it was signed with, so there only the
-/// field `jinja2` is.
+/// field `jinja2` selects Ansible's rules.
 fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoice, FieldError> {
-    let engine = fields.parsed("engine", |word| {
+    let engine = fields.parsed_text("engine", |word| {
         TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
     })?;
     let filters = fields.flag("filters")?;
 
     // These fields name the template in place of `template`, and so also select the engine.
     for (member, follows_ansible) in [("jinja", false), ("jinja2", true)] {
-        if let Some(template) = fields.checked(member, check_line)? {
+        if let Some(template) = fields.checked_text(member, check_line)? {
             return Ok(TemplateChoice {
                 template,
                 engine: TemplateEngine::Jinja,
@@ -374,7 +389,7 @@ fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoi
         }
     }
 
-    let template = fields.needed_checked("template", check_line)?;
+    let template = fields.required_checked_text("template", check_line)?;
     let engine = engine.unwrap_or(TemplateEngine::Placeholders);
     let filters = match engine {
         TemplateEngine::Jinja => origin == Origin::ModuleFile,
@@ -395,14 +410,15 @@ fn format_named(
     name: fn(Format) -> &'static str,
 ) -> Result<Format, FieldError> {
     let format = Format::ALL.into_iter().find(|format| name(*format) == word);
-    format
-        .ok_or_else(|| fields.fault("format", format!("must be one of {}", Format::ALL.map(name).join(", "))))
+    format.ok_or_else(|| {
+        fields.field_error("format", format!("must be one of {}", Format::ALL.map(name).join(", ")))
+    })
 }
 
-fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed, FieldError> {
-    let word = fields.needed("format")?;
+fn read_managed_part(mut fields: Fields<'_>, unknown: &mut UnknownPlaces) -> Result<Managed, FieldError> {
+    let word = fields.required_text("format")?;
     let format = format_named(&fields, &word, Format::name)?;
-    let comment = fields.checked("comment", check_comment)?.filter(|comment| !comment.is_empty());
+    let comment = fields.checked_text("comment", check_comment)?.filter(|comment| !comment.is_empty());
 
     // A block is found again by the comment lines around it.
     fields.ensure(format != Format::Block || comment.is_some(), "comment", "is missing")?;
@@ -410,31 +426,31 @@ fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed
     let place = match fields.text("at")?.as_deref() {
         None | Some("end") => MarkerPlace::End,
         Some("start") => MarkerPlace::Start,
-        Some(_) => return Err(fields.fault("at", "must be `start` or `end`")),
+        Some(_) => return Err(fields.field_error("at", "must be `start` or `end`")),
     };
 
-    let comment_end = fields.checked("comment-end", check_comment)?.filter(|end| !end.is_empty());
+    let comment_end = fields.checked_text("comment-end", check_comment)?.filter(|end| !end.is_empty());
 
-    let merge =
-        fields.parsed("merge", |word| MergeMode::from_name(word).ok_or("must be `path` or `replace`"))?;
+    let merge = fields
+        .parsed_text("merge", |word| MergeMode::from_name(word).ok_or("must be `path` or `replace`"))?;
 
     // Only YAML has the choice between setting single values and replacing whole top-level keys.
     let merge = match merge {
         _ if format == Format::Yaml => merge,
-        Some(MergeMode::Replace) => return Err(fields.fault("merge", "can be `replace` only for yaml")),
+        Some(MergeMode::Replace) => return Err(fields.field_error("merge", "can be `replace` only for yaml")),
         Some(MergeMode::Path) | None => None,
     };
 
-    fields.note_unknown(unknown);
+    fields.collect_unknown(unknown);
     Ok(Managed { format, comment, comment_end, place, merge })
 }
 
-fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
-    let owner = fields.checked("owner", check_account)?;
-    let group = fields.checked("group", check_account)?;
+fn read_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
+    let owner = fields.checked_text("owner", check_account)?;
+    let group = fields.checked_text("group", check_account)?;
 
     // The suffix only serves to make releases that can't validate a secret's file refuse the plan.
-    let mode = fields.parsed("mode", |text| match text.strip_suffix(MODE_SUFFIX) {
+    let mode = fields.parsed_text("mode", |text| match text.strip_suffix(MODE_SUFFIX) {
         Some("") => Ok(None),
         digits => {
             Mode::parse(digits.unwrap_or(text)).map(Some).ok_or("must be three octal digits, such as 0640")
@@ -445,24 +461,27 @@ fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
 
 /// The attributes of a file that contains only a secret.
 fn private_attributes(fields: &mut Fields<'_>, has_path: bool) -> Result<Attributes, FieldError> {
-    let is_validated = validators::of_file(fields)?.is_some();
+    let is_validated = validators::read_file_validator(fields)?.is_some();
     fields.ensure(
         has_path || !is_validated,
         "validate",
         "requires a `path`; alternatively, validate the file that contains the secret",
     )?;
-    let attributes = attributes(fields)?;
+    let attributes = read_attributes(fields)?;
 
     let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
     fields.ensure(is_private, "mode", "allows other users to read a file that contains a secret")?;
     Ok(attributes)
 }
 
-fn on_change(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Option<OnChange>, FieldError> {
+fn read_on_change(
+    fields: &mut Fields<'_>,
+    unknown: &mut UnknownPlaces,
+) -> Result<Option<OnChange>, FieldError> {
     let Some(mut inner) = fields.object("on-change")? else { return Ok(None) };
 
-    let restart = inner.checked("restart", check_unit)?;
-    let reload = inner.checked("reload", check_unit)?;
+    let restart = inner.checked_text("restart", check_unit)?;
+    let reload = inner.checked_text("reload", check_unit)?;
     let command: Vec<String> = inner.texts("command")?.into_iter().map(|(_, word)| word).collect();
     let start = inner.flag("start")?;
 
@@ -470,68 +489,71 @@ fn on_change(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Option<On
         (Some(unit), None, None) => OnChange::Restart { unit, start },
         (None, Some(unit), None) => OnChange::Reload { unit, start },
         (None, None, Some(program)) => {
-            check_path(program).map_err(|what| inner.fault("command[0]", what))?;
+            check_path(program).map_err(|what| inner.field_error("command[0]", what))?;
             let has_nul = command.iter().any(|word| word.contains('\0'));
             inner.ensure(!has_nul, "command", "contains a NUL byte")?;
             OnChange::Command(command)
         }
-        _ => return Err(fields.fault("on-change", "must have exactly one of restart, reload and command")),
+        _ => {
+            return Err(
+                fields.field_error("on-change", "must have exactly one of restart, reload and command")
+            );
+        }
     };
 
-    inner.note_unknown(unknown);
+    inner.collect_unknown(unknown);
     Ok(Some(found))
 }
 
-fn secret(
+fn read_secret(
     fields: &mut Fields<'_>,
-    unknown: &mut Unknown,
-    seen: &mut UsedNames,
+    unknown: &mut UnknownPlaces,
+    used_names: &mut UsedNames,
 ) -> Result<SecretPlan, FieldError> {
-    let name = fields.needed_checked("name", check_name)?;
-    seen.secret(fields, &name)?;
+    let name = fields.required_checked_text("name", check_name)?;
+    used_names.add_secret(fields, &name)?;
 
-    let path = fields.checked("path", check_path)?;
+    let path = fields.checked_text("path", check_path)?;
     if let Some(path) = &path {
-        seen.path(fields, path)?;
+        used_names.add_path(fields, path)?;
     }
 
     let attributes = private_attributes(fields, path.is_some())?;
-    Ok(SecretPlan { name, path, attributes, on_change: on_change(fields, unknown)? })
+    Ok(SecretPlan { name, path, attributes, on_change: read_on_change(fields, unknown)? })
 }
 
-/// Reads the use of a service, such as a database, that another module provides. `local` tells several uses
-/// apart, and `at` limits it to the provider on one machine. `name` and `path` are the name and the file of
-/// its credential, which the vault (`pair`) or the provider (`issued`) creates.
-fn provision(
+/// Reads the use of a service, such as a database, that another module provides.
+fn read_provision(
     fields: &mut Fields<'_>,
-    unknown: &mut Unknown,
-    seen: &mut UsedNames,
+    unknown: &mut UnknownPlaces,
+    used_names: &mut UsedNames,
 ) -> Result<ProvisionPlan, FieldError> {
-    let provision = fields.needed_checked("provision", check_name)?;
-    let provider = fields.needed_checked("provider", check_provider)?;
-    let word = fields.needed("credential")?;
+    let provision = fields.required_checked_text("provision", check_name)?;
+    let provider = fields.required_checked_text("provider", check_provider)?;
+    let word = fields.required_text("credential")?;
     let credential = Credential::from_name(&word);
-    let credential = credential.ok_or_else(|| fields.fault("credential", "must be none, pair or issued"))?;
+    let credential =
+        credential.ok_or_else(|| fields.field_error("credential", "must be none, pair or issued"))?;
 
-    let local = fields.checked("local", check_name)?;
-    let is_new = seen.provisions.insert((provision.clone(), local.clone()));
+    let local = fields.checked_text("local", check_name)?;
+    let is_new = used_names.provisions.insert((provision.clone(), local.clone()));
     fields.ensure(is_new, "provision", "is listed twice with the same `local`")?;
 
-    let name = fields.checked("name", check_name)?;
-    let path = fields.checked("path", check_path)?;
+    let name = fields.checked_text("name", check_name)?;
+    let path = fields.checked_text("path", check_path)?;
     if credential == Credential::None && (name.is_some() || path.is_some()) {
         let member = if name.is_some() { "name" } else { "path" };
-        return Err(fields.fault(member, "is not allowed with credential `none`"));
+        return Err(fields.field_error(member, "is not allowed with credential `none`"));
     }
 
     match (&name, &path) {
         // Templates refer to a credential like to a secret, so the two share their names.
-        (Some(name), _) => seen.secret(fields, name)?,
-        (None, Some(_)) => return Err(fields.fault("name", "is missing; it is required with `path`")),
+        (Some(name), _) => used_names.add_secret(fields, name)?,
+        (None, Some(_)) => return Err(fields.field_error("name", "is missing; it is required with `path`")),
         (None, None) => {}
     }
     if let Some(path) = &path {
-        seen.path(fields, path)?;
+        used_names.add_path(fields, path)?;
     }
 
     Ok(ProvisionPlan {
@@ -540,20 +562,20 @@ fn provision(
         credential,
         local,
         name,
-        at: fields.checked("at", check_name)?,
+        at: fields.checked_text("at", check_name)?,
         attributes: private_attributes(fields, path.is_some())?,
         path,
-        on_change: on_change(fields, unknown)?,
+        on_change: read_on_change(fields, unknown)?,
     })
 }
 
 /// Maximum length of a path, in bytes.
 const MAX_PATH: usize = 4_095;
 
-type Checked = Result<(), &'static str>;
+type FieldCheck = Result<(), &'static str>;
 
 /// An absolute path without `.`, `..`, empty parts and control characters.
-pub(super) fn check_path(text: &str) -> Checked {
+pub(super) fn check_path(text: &str) -> FieldCheck {
     let parts = || text.split('/').skip(1);
 
     ensure(text.starts_with('/'), "is not an absolute path")?;
@@ -566,34 +588,34 @@ pub(super) fn check_path(text: &str) -> Checked {
     ensure(parts().all(|part| part.len() <= 255), "has a component longer than 255 bytes")
 }
 
-fn check_name(text: &str) -> Checked {
+fn check_name(text: &str) -> FieldCheck {
     ensure(is_name(text), "must be 1 to 255 bytes long, without `/` or control characters")
 }
 
-fn check_provider(text: &str) -> Checked {
+fn check_provider(text: &str) -> FieldCheck {
     ensure(is_bucket_name(text), "is not a valid provider name: use only letters, digits, `_` and `-`")
 }
 
 /// Any text on one line, such as the name of a template or a collection.
-fn check_line(text: &str) -> Checked {
+fn check_line(text: &str) -> FieldCheck {
     let is_good = (1..=1_024).contains(&text.len()) && !text.contains(char::is_control);
     ensure(is_good, "must be 1 to 1,024 bytes without control characters")
 }
 
 /// The start or end of a comment. May be empty.
-fn check_comment(text: &str) -> Checked {
+fn check_comment(text: &str) -> FieldCheck {
     let is_good = text.len() <= 64 && !text.contains(char::is_control);
     ensure(is_good, "must be at most 64 bytes without control characters")
 }
 
 /// The name of a user or group.
-fn check_account(text: &str) -> Checked {
+fn check_account(text: &str) -> FieldCheck {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'$');
     let is_good = (1..=64).contains(&text.len()) && !text.starts_with('-') && text.bytes().all(is_plain);
     ensure(is_good, "is not a valid user or group name")
 }
 
-fn check_unit(text: &str) -> Checked {
+fn check_unit(text: &str) -> FieldCheck {
     let is_plain =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b':' | b'_' | b'.' | b'\\' | b'@' | b'-');
     let is_good = (1..=255).contains(&text.len())

@@ -57,7 +57,7 @@ impl Plan {
         self.write_modes().map(|(path, _)| path)
     }
 
-    /// The same, each with the way in which it is written.
+    /// Every path that the plan declares, with its write mode.
     pub fn write_modes(&self) -> impl Iterator<Item = (&str, &WriteMode)> {
         let files = self.contents.files.iter().map(|file| (file.path.as_str(), &file.write));
         let secrets = self.contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
@@ -99,7 +99,7 @@ pub struct Contents {
     /// What this module uses of other modules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provisions: Vec<ProvisionPlan>,
-    /// The provisions that it offers to them.
+    /// The provisions that this module offers to other modules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provides: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -141,7 +141,7 @@ pub struct FilePlan {
     pub format: Option<Format>,
 }
 
-/// Whose results a Jinja template gives.
+/// The rules by which a Jinja template is rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JinjaRules {
     /// Those of version 0.2.0.

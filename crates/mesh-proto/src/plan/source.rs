@@ -1,5 +1,5 @@
-//! The text of a module's file, for what its plan no longer shows: the lines of its fields, and what it leaves
-//! unsaid.
+//! The text of a module's file, for what the decoded plan no longer shows: the line of each field, and which
+//! fields were omitted.
 //!
 //! Errors name a *place*, such as `files[2].path`. The operator's commands turn that into a file and a line here.
 
@@ -59,7 +59,7 @@ impl ModuleSource {
 
         let mut value = self.text.trim_start();
         let mut rest = place;
-        while let Some((inner, after)) = step(value, rest) {
+        while let Some((inner, after)) = follow_first_part(value, rest) {
             (value, rest) = (inner, after);
         }
 
@@ -95,7 +95,7 @@ impl ModuleSource {
 }
 
 /// Follows the first part of a place. Returns the JSON there, and the rest of the place.
-fn step<'a, 'p>(json: &'a str, place: &'p str) -> Option<(&'a str, &'p str)> {
+fn follow_first_part<'a, 'p>(json: &'a str, place: &'p str) -> Option<(&'a str, &'p str)> {
     if let Some(indexed) = place.strip_prefix('[') {
         let (index, rest) = indexed.split_once(']')?;
         let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;

@@ -24,17 +24,17 @@ pub fn read_validators(assignment: &[u8]) -> Result<Validators, FieldError> {
     let mut fields = Fields::read(assignment, &Limits::FRAME)?;
     let Some(plan) = fields.object("provisioning")? else { return Ok(Validators::new()) };
 
-    of_plan(plan)
+    read_plan_validators(plan)
 }
 
 /// Reads the commands of all files of a plan.
-pub(super) fn of_plan(mut plan: Fields<'_>) -> Result<Validators, FieldError> {
+pub(super) fn read_plan_validators(mut plan: Fields<'_>) -> Result<Validators, FieldError> {
     let mut validators = Validators::new();
     for list in ["files", "secrets", "provisions"] {
         for (place, file) in plan.list(list)? {
             let mut file = Fields::of(file, place)?;
-            if let Some(command) = of_file(&mut file)? {
-                validators.insert(file.needed("path")?, command);
+            if let Some(command) = read_file_validator(&mut file)? {
+                validators.insert(file.required_text("path")?, command);
             }
         }
     }
@@ -42,11 +42,13 @@ pub(super) fn of_plan(mut plan: Fields<'_>) -> Result<Validators, FieldError> {
 }
 
 /// Reads and checks the command of one file, if it has one.
-pub(super) fn of_file(file: &mut Fields<'_>) -> Result<Option<Vec<String>>, FieldError> {
+pub(super) fn read_file_validator(file: &mut Fields<'_>) -> Result<Option<Vec<String>>, FieldError> {
     let Some(value) = file.take("validate") else { return Ok(None) };
     let words: Vec<String> = serde_json::from_str(value.get()).unwrap_or_default();
     let Some(program) = words.first() else {
-        return Err(file.fault("validate", r#"must be a list of strings, such as ["check-sudoers", "%s"]"#));
+        return Err(
+            file.field_error("validate", r#"must be a list of strings, such as ["check-sudoers", "%s"]"#)
+        );
     };
 
     // An absolute path is accepted too. The engine decides whether it may be run.

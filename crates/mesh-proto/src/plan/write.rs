@@ -33,12 +33,12 @@ impl Assignment {
 
             let mut contents = contents.clone();
             let secrets = contents.secrets.drain(..).map(|mut entry| {
-                let check = CheckOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
+                let check = ValidatorOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
                 SecretOut { entry, check }
             });
             let secrets = secrets.collect();
             let provisions = contents.provisions.drain(..).map(|mut entry| {
-                let check = CheckOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
+                let check = ValidatorOut::new(validators, entry.path.as_ref(), &mut entry.attributes);
                 SecretOut { entry, check }
             });
             let provisions = provisions.collect();
@@ -80,23 +80,23 @@ enum EntryOut<'a> {
     Path(PathOut<'a>),
 }
 
-/// An entry that may have a file with only a secret.
+/// An entry of `secrets` or `provisions`, whose file may have a `validate` command.
 #[derive(Serialize)]
 struct SecretOut<'a, T> {
     #[serde(flatten)]
     entry: T,
     #[serde(flatten)]
-    check: Option<CheckOut<'a>>,
+    check: Option<ValidatorOut<'a>>,
 }
 
 #[derive(Serialize)]
-struct CheckOut<'a> {
+struct ValidatorOut<'a> {
     /// A release that would ignore `validate` doesn't know this mode, and refuses the plan.
     mode: String,
     validate: &'a Vec<String>,
 }
 
-impl<'a> CheckOut<'a> {
+impl<'a> ValidatorOut<'a> {
     /// Takes the mode out of the attributes if the file has a command.
     fn new(validators: &'a Validators, path: Option<&String>, attributes: &mut Attributes) -> Option<Self> {
         let validate = validators.get(path?)?;
