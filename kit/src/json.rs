@@ -235,7 +235,7 @@ pub fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits) -> Re
 /// Encodes compact JSON into a buffer that is wiped when dropped. Its length is calculated first: if the
 /// buffer had to grow, copies of secrets would remain in memory.
 pub fn to_secret_bytes<T: Serialize + ?Sized>(value: &T) -> Zeroizing<Vec<u8>> {
-    let mut length = Count(0);
+    let mut length = ByteCounter(0);
     write(&mut length, value);
     let mut out = Zeroizing::new(Vec::with_capacity(length.0));
     write(&mut *out, value);
@@ -263,9 +263,9 @@ fn write<T: Serialize + ?Sized>(out: impl io::Write, value: &T) {
     serde_json::to_writer(out, value).expect("a plain shape always becomes JSON");
 }
 
-pub(crate) struct Count(pub(crate) usize);
+pub(crate) struct ByteCounter(pub(crate) usize);
 
-impl io::Write for Count {
+impl io::Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len();
         Ok(bytes.len())

@@ -12,7 +12,7 @@ use super::{Field, Members, Number, Path, Segment, Type, ValidationError, Value}
 use crate::text::escape_bounded;
 
 /// Maximum number of problems reported for a value.
-const MAX_COMPLAINTS: usize = 100;
+const MAX_ERRORS: usize = 100;
 
 /// Converts `value` to `ty`.
 ///
@@ -33,36 +33,36 @@ pub fn validate(ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>>
 
 /// Like [`validate`], but paths begin with `path`.
 pub(super) fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>> {
-    let mut converter = Converter { path, complaints: Vec::new(), digits: DigitBudget::for_text(0) };
+    let mut converter = Converter { path, errors: Vec::new(), digits: DigitBudget::for_text(0) };
     let value = converter.convert(ty, value);
-    if converter.complaints.is_empty() { Ok(value) } else { Err(converter.complaints) }
+    if converter.errors.is_empty() { Ok(value) } else { Err(converter.errors) }
 }
 
 struct Converter {
     path: Path,
-    complaints: Vec<ValidationError>,
+    errors: Vec<ValidationError>,
     /// Limits how much strings such as `1e4000` may grow in total when they become numbers.
     digits: DigitBudget,
 }
 
 impl Converter {
-    /// Reports a problem at the current path. Returns `null` as replacement for the value.
-    fn wrong(&mut self, message: String) -> Value {
-        if self.complaints.len() < MAX_COMPLAINTS {
-            self.complaints.push(ValidationError { path: self.path.clone(), message });
+    /// Returns `null` as a replacement for the value.
+    fn report_error(&mut self, message: String) -> Value {
+        if self.errors.len() < MAX_ERRORS {
+            self.errors.push(ValidationError { path: self.path.clone(), message });
         }
         Value::Null
     }
 
-    fn wrong_at(&mut self, segment: Segment, message: String) -> Value {
+    fn report_error_at(&mut self, segment: Segment, message: String) -> Value {
         self.path.0.push(segment);
-        let value = self.wrong(message);
+        let value = self.report_error(message);
         self.path.0.pop();
         value
     }
 
-    fn inside(&mut self, segment: Segment, ty: &Type, value: &Value) -> Value {
-        if self.complaints.len() >= MAX_COMPLAINTS {
+    fn convert_at(&mut self, segment: Segment, ty: &Type, value: &Value) -> Value {
+        if self.errors.len() >= MAX_ERRORS {
             return Value::Null;
         }
 
@@ -82,58 +82,63 @@ impl Converter {
             (Type::String, Value::Number(number)) => number.normal().into(),
             (Type::String, Value::Bool(flag)) => flag.to_string().into(),
             (Type::Number, Value::String(text)) => match text.parse::<Number>() {
-                Ok(number) => match self.digits.take(&number, text.len()) {
+                Ok(number) => match self.digits.charge(&number, text.len()) {
                     Ok(()) => number.into(),
-                    Err(error) => self.wrong(error.to_string()),
+                    Err(error) => self.report_error(error.to_string()),
                 },
-                Err(_) => self.wrong("expected a number, found a string that is not a number".to_owned()),
+                Err(_) => {
+                    self.report_error("expected a number, found a string that is not a number".to_owned())
+                }
             },
             (Type::Bool, Value::String(text)) => match text.as_str() {
                 "true" | "1" => true.into(),
                 "false" | "0" => false.into(),
-                _ => self.wrong("expected a bool, found a string that is neither true nor false".to_owned()),
+                _ => self.report_error(
+                    "expected a bool, found a string that is neither true nor false".to_owned(),
+                ),
             },
             (Type::List(item), Value::List(items)) => self.items(item, items).into(),
-            (Type::Set(item), Value::List(items)) => set(self.items(item, items)),
+            (Type::Set(item), Value::List(items)) => into_sorted_set(self.items(item, items)),
             (Type::Tuple(types), Value::List(items)) => self.tuple(types, items),
             (Type::Map(item), Value::Object(members)) => members
                 .iter()
-                .map(|(name, value)| (name.clone(), self.inside(Segment::Key(name.clone()), item, value)))
+                .map(|(name, value)| (name.clone(), self.convert_at(Segment::Key(name.clone()), item, value)))
                 .collect(),
             (Type::Object(fields), Value::Object(members)) => self.object(fields, members),
-            (ty, value) => self.wrong(format!("expected {}, found {}", ty.noun(), found(value))),
+            (ty, value) => self.report_error(format!("expected {}, found {}", ty.noun(), kind_noun(value))),
         }
     }
 
     fn items(&mut self, ty: &Type, items: &[Value]) -> Vec<Value> {
         let each = items.iter().enumerate();
-        each.map(|(index, item)| self.inside(Segment::Index(index), ty, item)).collect()
+        each.map(|(index, item)| self.convert_at(Segment::Index(index), ty, item)).collect()
     }
 
     fn tuple(&mut self, types: &[Type], items: &[Value]) -> Value {
         if types.len() != items.len() {
             let (expected, found) = (types.len(), items.len());
-            return self
-                .wrong(format!("expected a tuple of length {expected}, found a list of length {found}"));
+            return self.report_error(format!(
+                "expected a tuple of length {expected}, found a list of length {found}"
+            ));
         }
 
         let each = types.iter().zip(items).enumerate();
-        each.map(|(index, (ty, item))| self.inside(Segment::Index(index), ty, item)).collect()
+        each.map(|(index, (ty, item))| self.convert_at(Segment::Index(index), ty, item)).collect()
     }
 
     fn object(&mut self, fields: &BTreeMap<String, Field>, members: &Members) -> Value {
         for name in members.keys().filter(|name| !fields.contains_key(*name)) {
             let known: Vec<&str> = fields.keys().map(String::as_str).take(20).collect();
             let known = escape_bounded(&known.join(", "), 120);
-            self.wrong_at(Segment::Key(name.clone()), format!("unknown field; known: {known}"));
+            self.report_error_at(Segment::Key(name.clone()), format!("unknown field; known: {known}"));
         }
 
         let each = fields.iter().map(|(name, field)| {
             let segment = Segment::Key(name.clone());
             let value = match members.get(name) {
-                Some(value) => self.inside(segment, &field.ty, value),
+                Some(value) => self.convert_at(segment, &field.ty, value),
                 None if field.optional => Value::Null,
-                None => self.wrong_at(segment, format!("expected {}, found nothing", field.ty.noun())),
+                None => self.report_error_at(segment, format!("expected {}, found nothing", field.ty.noun())),
             };
             (name.clone(), value)
         });
@@ -142,15 +147,15 @@ impl Converter {
 }
 
 /// Sorts by canonical JSON and removes duplicates.
-fn set(items: Vec<Value>) -> Value {
-    let mut keyed: Vec<_> = items.into_iter().map(|item| (item.to_canonical(), item)).collect();
-    keyed.sort_by(|left, right| left.0.cmp(&right.0));
-    keyed.dedup_by(|later, first| later.0 == first.0);
-    keyed.into_iter().map(|(_, item)| item).collect()
+fn into_sorted_set(items: Vec<Value>) -> Value {
+    let mut by_canonical_text: Vec<_> = items.into_iter().map(|item| (item.to_canonical(), item)).collect();
+    by_canonical_text.sort_by(|left, right| left.0.cmp(&right.0));
+    by_canonical_text.dedup_by(|later, first| later.0 == first.0);
+    by_canonical_text.into_iter().map(|(_, item)| item).collect()
 }
 
 /// The kind of a value without its article, such as `string`.
-fn found(value: &Value) -> &'static str {
+fn kind_noun(value: &Value) -> &'static str {
     let kind = value.kind();
     kind.split_once(' ').map_or(kind, |(_, noun)| noun)
 }
@@ -169,7 +174,7 @@ pub(super) fn unwrap_any(ty: &Type, value: Value) -> Value {
 
 /// Like [`wrap_any`], but also if `ty` itself is `any`.
 pub(super) fn wrap_every_any(ty: &Type, value: &Value) -> Value {
-    over_any(ty, value, &|value| match value {
+    map_any_parts(ty, value, &|value| match value {
         Value::Null => Value::Null,
         value => Value::object([("value", value.clone()), ("type", type_of(value))]),
     })
@@ -177,7 +182,7 @@ pub(super) fn wrap_every_any(ty: &Type, value: &Value) -> Value {
 
 /// Reverses [`wrap_every_any`]. Other values are not changed.
 pub(super) fn unwrap_every_any(ty: &Type, value: &Value) -> Value {
-    over_any(ty, value, &|value| match value {
+    map_any_parts(ty, value, &|value| match value {
         Value::Object(members) if members.len() == 2 && members.get("type").is_some_and(is_type) => {
             members.get("value").unwrap_or(value).clone()
         }
@@ -200,21 +205,21 @@ fn has_any(ty: &Type) -> bool {
 }
 
 /// Applies `change` to every part of type `any`.
-fn over_any(ty: &Type, value: &Value, change: &dyn Fn(&Value) -> Value) -> Value {
+fn map_any_parts(ty: &Type, value: &Value, change: &dyn Fn(&Value) -> Value) -> Value {
     match (ty, value) {
         (Type::Any, value) => change(value),
         (Type::List(item) | Type::Set(item), Value::List(items)) => {
-            items.iter().map(|value| over_any(item, value, change)).collect()
+            items.iter().map(|value| map_any_parts(item, value, change)).collect()
         }
         (Type::Tuple(types), Value::List(items)) if types.len() == items.len() => {
-            types.iter().zip(items).map(|(ty, value)| over_any(ty, value, change)).collect()
+            types.iter().zip(items).map(|(ty, value)| map_any_parts(ty, value, change)).collect()
         }
         (Type::Map(item), Value::Object(members)) => {
-            members.iter().map(|(name, value)| (name.clone(), over_any(item, value, change))).collect()
+            members.iter().map(|(name, value)| (name.clone(), map_any_parts(item, value, change))).collect()
         }
         (Type::Object(fields), Value::Object(members)) => {
             let each = members.iter().map(|(name, value)| match fields.get(name) {
-                Some(field) => (name.clone(), over_any(&field.ty, value, change)),
+                Some(field) => (name.clone(), map_any_parts(&field.ty, value, change)),
                 None => (name.clone(), value.clone()),
             });
             each.collect()

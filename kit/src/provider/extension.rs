@@ -98,13 +98,13 @@ impl HostOffer {
     /// # Errors
     /// `host.unsupported_protocol` if the provider requires extensions that this host doesn't support.
     pub fn agree(&self, extensions: &Extensions) -> Result<HostHello, ProviderError> {
-        let ours = |name: &String| {
+        let is_supported = |name: &String| {
             Extension::from_name(name)
                 .is_some_and(|known| known == Extension::MaxInFlight || self.extensions.contains(&known))
         };
 
         let missing: Vec<String> =
-            extensions.require.iter().filter(|name| !ours(name)).map(|name| shown(name)).collect();
+            extensions.require.iter().filter(|name| !is_supported(name)).map(|name| shown(name)).collect();
         if !missing.is_empty() {
             let offered: Vec<&str> = self.extensions.iter().map(|extension| extension.name()).collect();
             let message = format!(
@@ -116,7 +116,8 @@ impl HostOffer {
             return Err(ProviderError::new(HostCode::UnsupportedProtocol, message));
         }
 
-        let mut agreed: Vec<String> = extensions.offered.iter().filter(|name| ours(name)).cloned().collect();
+        let mut agreed: Vec<String> =
+            extensions.offered.iter().filter(|name| is_supported(name)).cloned().collect();
         agreed.extend(extensions.has(Extension::MaxInFlight).then(|| "max_in_flight".to_owned()));
         agreed.sort();
 
@@ -156,7 +157,7 @@ impl HostHello {
             name: value.text("name").unwrap_or_default(),
             version: value.text("version").unwrap_or_default(),
             protocol: value.text("protocol")?,
-            extensions: strings(members, "extensions")?,
+            extensions: optional_string_list(members, "extensions")?,
             max_in_flight: number("max_in_flight").and_then(|most| most.try_into().ok()).unwrap_or(1),
             max_frame_bytes: number("max_frame_bytes").unwrap_or(u64::MAX),
         })
@@ -164,7 +165,7 @@ impl HostHello {
 }
 
 /// Reads an optional list of strings. Returns `None` for other types.
-pub(super) fn strings(members: &Members, name: &str) -> Option<Vec<String>> {
+pub(super) fn optional_string_list(members: &Members, name: &str) -> Option<Vec<String>> {
     match members.get(name) {
         None | Some(Value::Null) => Some(Vec::new()),
         Some(list) => list.as_list()?.iter().map(|one| one.as_str().map(str::to_owned)).collect(),

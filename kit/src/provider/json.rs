@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::number::{DigitBudget, normal};
 use super::{Limits, Members, NumberError, Value};
-use crate::json::{self, Count, JsonError};
+use crate::json::{self, ByteCounter, JsonError};
 use crate::text::escape_bounded;
 
 /// Why a text is not valid JSON. Messages don't repeat the text.
@@ -48,9 +48,9 @@ pub enum SyntaxError {
 pub(super) struct Parsed {
     pub value: Value,
     /// The first repeated name in an object, escaped and shortened. The last value counts.
-    pub repeated: Option<String>,
+    pub repeated_name: Option<String>,
     /// An incomplete surrogate pair was replaced with U+FFFD.
-    pub replaced: bool,
+    pub has_replaced_surrogate: bool,
 }
 
 /// Parses a JSON value and the white space around it.
@@ -64,10 +64,18 @@ pub(super) fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> 
         what: "unexpected text after the value",
     })?;
 
-    let mut reader =
-        ValueReader { text, digits: DigitBudget::for_text(text.len()), repeated: None, replaced: false };
+    let mut reader = ValueReader {
+        text,
+        digits: DigitBudget::for_text(text.len()),
+        repeated_name: None,
+        has_replaced_surrogate: false,
+    };
     let value = reader.value(raw.get())?;
-    Ok(Parsed { value, repeated: reader.repeated, replaced: reader.replaced })
+    Ok(Parsed {
+        value,
+        repeated_name: reader.repeated_name,
+        has_replaced_surrogate: reader.has_replaced_surrogate,
+    })
 }
 
 fn grammar_error(text: &str, error: &serde_json::Error) -> SyntaxError {
@@ -86,8 +94,8 @@ fn offset_of(text: &str, error: &serde_json::Error) -> usize {
 struct ValueReader<'a> {
     text: &'a str,
     digits: DigitBudget,
-    repeated: Option<String>,
-    replaced: bool,
+    repeated_name: Option<String>,
+    has_replaced_surrogate: bool,
 }
 
 impl ValueReader<'_> {
@@ -106,7 +114,7 @@ impl ValueReader<'_> {
             _ => {
                 let offset = raw.as_ptr().addr().saturating_sub(self.text.as_ptr().addr());
                 let number = raw.parse().map_err(|source| SyntaxError::Number { offset, source })?;
-                self.digits.take(&number, raw.len())?;
+                self.digits.charge(&number, raw.len())?;
                 Value::Number(number)
             }
         })
@@ -118,7 +126,7 @@ impl ValueReader<'_> {
             let entry = members.entry(self.string(name.get())?);
             let value = self.value(value.get())?;
             if let Entry::Occupied(entry) = &entry {
-                self.repeated.get_or_insert_with(|| escape_bounded(entry.key(), 60));
+                self.repeated_name.get_or_insert_with(|| escape_bounded(entry.key(), 60));
             }
             *entry.or_default() = value;
         }
@@ -127,7 +135,7 @@ impl ValueReader<'_> {
 
     fn string(&mut self, raw: &str) -> Result<String, SyntaxError> {
         serde_json::Deserializer::from_str(raw)
-            .deserialize_bytes(LossyString { replaced: &mut self.replaced })
+            .deserialize_bytes(LossyString { has_replaced_surrogate: &mut self.has_replaced_surrogate })
             .map_err(|error| grammar_error(raw, &error))
     }
 }
@@ -135,7 +143,7 @@ impl ValueReader<'_> {
 /// Reads half of a surrogate pair as U+FFFD, like Go. serde_json only accepts one if it is asked for bytes, and
 /// then gives three bytes that are not UTF-8, of which the first is 0xed.
 struct LossyString<'a> {
-    replaced: &'a mut bool,
+    has_replaced_surrogate: &'a mut bool,
 }
 
 impl Visitor<'_> for LossyString<'_> {
@@ -151,7 +159,7 @@ impl Visitor<'_> for LossyString<'_> {
             text.push_str(chunk.valid());
             if chunk.invalid().starts_with(&[0xed]) {
                 text.push(char::REPLACEMENT_CHARACTER);
-                *self.replaced = true;
+                *self.has_replaced_surrogate = true;
             }
         }
         Ok(text)
@@ -209,7 +217,7 @@ pub(super) enum JsonStyle {
 
 /// The length of `part` in a message, in bytes, and its nesting.
 pub(super) fn measure(part: &Part<'_>) -> (usize, usize) {
-    let mut length = Count(0);
+    let mut length = ByteCounter(0);
     let depth = encode(part, JsonStyle::Message, &mut length);
     (length.0, depth)
 }

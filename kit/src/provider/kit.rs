@@ -59,11 +59,11 @@ pub fn run(
     is_terminal: bool,
     output: impl Write,
 ) -> u8 {
-    start(&mut Shielded(provider), arguments, input, is_terminal, output)
+    start(&mut PipeHidingProvider(provider), arguments, input, is_terminal, output)
 }
 
 /// Hides the protocol's pipes during each call, so that a stray print or a child program can't disturb it.
-struct Shielded<'p, P>(&'p mut P);
+struct PipeHidingProvider<'p, P>(&'p mut P);
 
 fn hide_pipes() -> Result<PrivatePipes, ProviderError> {
     PrivatePipes::take().map_err(|error| {
@@ -71,7 +71,7 @@ fn hide_pipes() -> Result<PrivatePipes, ProviderError> {
     })
 }
 
-impl<P: Provider> Provider for Shielded<'_, P> {
+impl<P: Provider> Provider for PipeHidingProvider<'_, P> {
     fn schema(&self) -> &'static str {
         self.0.schema()
     }
@@ -100,11 +100,11 @@ fn start(
     let result = if arguments.next().as_deref() == Some("schema") {
         writeln!(output, "{}", provider.schema())
     } else if is_terminal {
-        let said = writeln!(
+        let printed = writeln!(
             output,
             "{program} is a provider and is started by its host. To test it, run `quartermaster provider check {program}`."
         );
-        said.and(Err(io::ErrorKind::Unsupported.into()))
+        printed.and(Err(io::ErrorKind::Unsupported.into()))
     } else {
         serve(provider, input, output)
     };
@@ -170,7 +170,7 @@ pub fn serve(
 #[derive(Debug)]
 pub struct Responder {
     /// The schema as written by its author, because it may contain members that only another host uses.
-    described: Value,
+    raw_schema: Value,
     schema: Schema,
     is_configured: bool,
 }
@@ -198,11 +198,11 @@ impl Responder {
     /// # Errors
     /// The schema is invalid.
     pub fn new(schema: &str) -> Result<Self, SchemaError> {
-        let described =
+        let raw_schema =
             Value::from_json(schema, &LIMITS).map_err(|error| SchemaError::Missing(error.to_string()))?;
-        let schema = Schema::from_value(&described)?.value;
+        let schema = Schema::from_value(&raw_schema)?.value;
 
-        Ok(Self { described, schema, is_configured: false })
+        Ok(Self { raw_schema, schema, is_configured: false })
     }
 
     /// Maximum number of calls that a host has open at once.
@@ -223,14 +223,14 @@ impl Responder {
 
         let message = match call {
             Call::Describe => {
-                let result = Value::object([("schema", self.described.clone())]);
+                let result = Value::object([("schema", self.raw_schema.clone())]);
                 Ok(HostMessage::Answered(reply(id, Ok(Body::Result(result)))))
             }
             Call::Shutdown => Ok(HostMessage::Shutdown(reply(id, Ok(Body::empty())))),
-            Call::Configure(configure) => checked(&self.schema.config, configure.config)
+            Call::Configure(configure) => validate_attrs(&self.schema.config, configure.config)
                 .map(|config| HostMessage::Configure(id, config)),
             Call::Execute(execute) => {
-                self.checked_call(execute).map(|execute| HostMessage::Execute(id, execute))
+                self.validate_call(execute).map(|execute| HostMessage::Execute(id, execute))
             }
             other => {
                 let message = format!("no such method: {}", other.method());
@@ -241,7 +241,7 @@ impl Responder {
         message.unwrap_or_else(|error| HostMessage::Answered(reply(id, Err(error))))
     }
 
-    fn checked_call(&self, mut execute: Execute) -> Result<Execute, ProviderError> {
+    fn validate_call(&self, mut execute: Execute) -> Result<Execute, ProviderError> {
         if !self.is_configured {
             let message = "`configure` must be called before `execute`";
             return Err(ProviderError::new(ErrorCode::InvalidRequest, message));
@@ -253,7 +253,7 @@ impl Responder {
             return Err(ProviderError::new(ErrorCode::UnknownAction, message));
         };
 
-        execute.attrs = checked(&action.attrs, execute.attrs)?;
+        execute.attrs = validate_attrs(&action.attrs, execute.attrs)?;
         Ok(execute)
     }
 
@@ -290,10 +290,10 @@ impl Responder {
 }
 
 /// Converts attributes from their form on the wire, and validates them with their declaration.
-fn checked(declared: &Attrs, written: Members) -> Result<Members, ProviderError> {
-    declared.check(&declared.read(written)).map_err(|complaints| {
-        ProviderError::new(ErrorCode::ValidationFailed, ValidationError::join(&complaints))
-    })
+fn validate_attrs(declared: &Attrs, written: Members) -> Result<Members, ProviderError> {
+    declared
+        .check(&declared.read(written))
+        .map_err(|errors| ProviderError::new(ErrorCode::ValidationFailed, ValidationError::join(&errors)))
 }
 
 /// Encodes a reply. One that the host would refuse is replaced with an error.

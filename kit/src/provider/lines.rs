@@ -59,22 +59,22 @@ impl Lines {
     pub fn next_line(&mut self) -> Option<Result<Bytes, FrameError>> {
         // Only search up to the limit and a carriage return. This avoids searching a long line again and
         // again.
-        let seen = self.buffer.len().min(self.limit + 2);
-        let fresh = self.buffer.get(self.scanned..seen).unwrap_or_default();
-        let end = fresh.iter().position(|byte| *byte == b'\n').map(|at| self.scanned + at);
+        let search_end = self.buffer.len().min(self.limit + 2);
+        let unscanned = self.buffer.get(self.scanned..search_end).unwrap_or_default();
+        let end = unscanned.iter().position(|byte| *byte == b'\n').map(|at| self.scanned + at);
 
         // A carriage return is part of the line's end, so it doesn't count towards the limit.
-        let ends_in_time = |end: usize| {
+        let is_within_limit = |end: usize| {
             end <= self.limit || (end == self.limit + 1 && self.buffer.get(self.limit) == Some(&b'\r'))
         };
 
         match end {
-            Some(end) if ends_in_time(end) => Some(Ok(self.take(end, 1))),
-            None if self.buffer.is_empty() || ends_in_time(self.buffer.len()) => {
+            Some(end) if is_within_limit(end) => Some(Ok(self.take_line(end, 1))),
+            None if self.buffer.is_empty() || is_within_limit(self.buffer.len()) => {
                 self.scanned = self.buffer.len();
                 None
             }
-            _ if self.overlong == Overlong::Split => Some(Ok(self.take(self.cut(), 0))),
+            _ if self.overlong == Overlong::Split => Some(Ok(self.take_line(self.split_offset(), 0))),
             _ => Some(self.refuse()),
         }
     }
@@ -88,7 +88,7 @@ impl Lines {
         if let Some(line) = self.next_line() {
             return Some(line);
         }
-        (!self.buffer.is_empty()).then(|| Ok(self.take(self.buffer.len(), 0)))
+        (!self.buffer.is_empty()).then(|| Ok(self.take_line(self.buffer.len(), 0)))
     }
 
     /// Number of buffered bytes.
@@ -96,12 +96,12 @@ impl Lines {
         self.buffer.len()
     }
 
-    /// Removes `end` bytes and the `ending` bytes of the line feed after them. A final carriage return is
-    /// dropped before a line feed and at the end of the input, but not where a long line is split.
-    fn take(&mut self, end: usize, ending: usize) -> Bytes {
-        let mut line = self.buffer.split_to((end + ending).min(self.buffer.len()));
+    /// Removes `end` bytes and the line feed after them. A final carriage return is dropped before a line
+    /// feed and at the end of the input, but not where a long line is split.
+    fn take_line(&mut self, end: usize, line_feed_length: usize) -> Bytes {
+        let mut line = self.buffer.split_to((end + line_feed_length).min(self.buffer.len()));
         line.truncate(end);
-        if line.last() == Some(&b'\r') && (ending > 0 || self.buffer.is_empty()) {
+        if line.last() == Some(&b'\r') && (line_feed_length > 0 || self.buffer.is_empty()) {
             line.truncate(end.saturating_sub(1));
         }
 
@@ -111,7 +111,7 @@ impl Lines {
 
     /// Where to split a line that is too long: at the limit, or up to three bytes before it to avoid
     /// splitting a character.
-    fn cut(&self) -> usize {
+    fn split_offset(&self) -> usize {
         let continues = |at: usize| self.buffer.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
         let mut places = (self.limit.saturating_sub(3).max(1)..=self.limit).rev();
         places.find(|at| !continues(*at)).unwrap_or(self.limit)
@@ -173,7 +173,7 @@ impl LogReader {
         let text = String::from_utf8_lossy(line);
         let text = text.trim_end_matches(['\r', '\n']);
 
-        if let Some(event) = structured(text).or_else(|| prefixed(text)) {
+        if let Some(event) = parse_json_line(text).or_else(|| parse_prefixed_line(text)) {
             self.in_panic = false;
             return event;
         }
@@ -185,7 +185,7 @@ impl LogReader {
 }
 
 /// Parses a JSON line. Lines that exceed [`Limits::EVENT`] are treated as plain text.
-fn structured(text: &str) -> Option<LogEvent> {
+fn parse_json_line(text: &str) -> Option<LogEvent> {
     if !text.trim_ascii_start().starts_with('{') {
         return None;
     }
@@ -194,7 +194,7 @@ fn structured(text: &str) -> Option<LogEvent> {
     let level = match fields.get("level")? {
         Value::String(name) => Level::from_name(name)?,
         // Some loggers use numbers: 30 is info, 40 is warn.
-        Value::Number(number) => Level::from_tens(number.as_u64()?),
+        Value::Number(number) => Level::from_number(number.as_u64()?),
         _ => return None,
     };
     let message = fields.get("msg")?.as_str()?.to_owned();
@@ -205,7 +205,7 @@ fn structured(text: &str) -> Option<LogEvent> {
 }
 
 /// Parses `[WARN] …`.
-fn prefixed(text: &str) -> Option<LogEvent> {
+fn parse_prefixed_line(text: &str) -> Option<LogEvent> {
     let (name, rest) = text.trim_ascii_start().strip_prefix('[')?.split_once(']')?;
     let level = Level::from_name(name.trim_ascii())?;
     Some(LogEvent { level, message: rest.trim_ascii_start().to_owned(), fields: Members::new() })
@@ -228,7 +228,7 @@ impl Level {
         }
     }
 
-    const fn from_tens(number: u64) -> Self {
+    const fn from_number(number: u64) -> Self {
         match number {
             0..20 => Self::Trace,
             20..30 => Self::Debug,

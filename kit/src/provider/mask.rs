@@ -20,14 +20,14 @@ const MIN_LINE: usize = 8;
 /// words.
 const MIN_ENCODED: usize = 4;
 /// Number of layers of escapes to decode, for example JSON inside a JSON string.
-const LAYERS: usize = 2;
+const MAX_ESCAPE_LAYERS: usize = 2;
 /// Maximum length of an encoded byte of a secret, in bytes. Each layer can multiply it by six.
-const WIDEST: usize = 36;
+const MAX_ENCODED_BYTE: usize = 36;
 /// Maximum length of an HTML entity, in bytes.
 const LONGEST_ENTITY: usize = 10;
 /// Longer secrets are split into pieces of this length, in bytes. This limits how far a chunk must overlap
 /// the next one.
-const PIECE: usize = 512;
+const MAX_SECRET_PART: usize = 512;
 /// Number of bytes decoded at a time, to limit the memory for long texts.
 const CHUNK: usize = 256 * 1024;
 
@@ -45,7 +45,7 @@ pub struct Mask {
     /// Sorted, without duplicates.
     secrets: Vec<Zeroizing<Vec<u8>>>,
     /// A bit set of the first bytes of all secrets, for skipping most positions of a text quickly.
-    starts: [u64; 4],
+    first_bytes: [u64; 4],
 }
 
 impl Mask {
@@ -65,14 +65,14 @@ impl Mask {
         self.secrets.dedup();
 
         for first in self.secrets.iter().filter_map(|secret| secret.first()) {
-            if let Some(bits) = self.starts.get_mut(usize::from(first >> 6)) {
+            if let Some(bits) = self.first_bytes.get_mut(usize::from(first >> 6)) {
                 *bits |= 1 << (first & 63);
             }
         }
     }
 
-    fn begins_with(&self, byte: u8) -> bool {
-        self.starts.get(usize::from(byte >> 6)).is_some_and(|bits| (bits >> (byte & 63)) & 1 == 1)
+    fn may_start_secret(&self, byte: u8) -> bool {
+        self.first_bytes.get(usize::from(byte >> 6)).is_some_and(|bits| (bits >> (byte & 63)) & 1 == 1)
     }
 
     /// Returns `text` with all secrets masked.
@@ -88,7 +88,7 @@ impl Mask {
             return text.get(..length).unwrap_or_default().to_owned();
         }
 
-        let hidden = self.hidden(text.as_bytes(), length);
+        let hidden = self.secret_positions(text.as_bytes(), length);
         let mut out = String::with_capacity(length);
         let mut was_hidden = false;
         for (at, character) in text.char_indices().take_while(|(at, _)| *at < length) {
@@ -105,31 +105,36 @@ impl Mask {
     }
 
     /// For each of the first `length` bytes, whether it belongs to a secret.
-    fn hidden(&self, text: &[u8], length: usize) -> Vec<bool> {
+    fn secret_positions(&self, text: &[u8], length: usize) -> Vec<bool> {
         let mut hidden = vec![false; length];
         for start in (0..length).step_by(CHUNK) {
             // A secret can begin in this chunk and end after it.
-            let end = (length.min(start + CHUNK) + PIECE * WIDEST).min(text.len());
+            let end = (length.min(start + CHUNK) + MAX_SECRET_PART * MAX_ENCODED_BYTE).min(text.len());
             let chunk = DecodedText::plain(text.get(start..end).unwrap_or_default());
-            self.look(&chunk, LAYERS, hidden.get_mut(start..).unwrap_or_default());
+            self.mark_in_all_encodings(
+                &chunk,
+                MAX_ESCAPE_LAYERS,
+                hidden.get_mut(start..).unwrap_or_default(),
+            );
         }
         hidden
     }
 
-    /// Marks the secrets in `text` and in its base64 and hex, and repeats that below up to `layers` layers of
-    /// escapes.
-    fn look(&self, text: &DecodedText, layers: usize, hidden: &mut [bool]) {
-        self.find(text, 1, hidden);
-        text.decoded_digits().for_each(|decoded| self.find(&decoded, MIN_ENCODED, hidden));
+    /// Marks the secrets in `text` and in its base64 and hex, and repeats that after decoding each of up to
+    /// `layers` layers of escapes.
+    fn mark_in_all_encodings(&self, text: &DecodedText, layers: usize, hidden: &mut [bool]) {
+        self.mark_secrets(text, 1, hidden);
+        text.decoded_digits().for_each(|decoded| self.mark_secrets(&decoded, MIN_ENCODED, hidden));
         if layers > 0 {
-            text.decoded_escapes().for_each(|decoded| self.look(&decoded, layers - 1, hidden));
+            text.decoded_escapes()
+                .for_each(|decoded| self.mark_in_all_encodings(&decoded, layers - 1, hidden));
         }
     }
 
     /// Marks all secrets in `text` with at least `shortest` bytes.
-    fn find(&self, text: &DecodedText, shortest: usize, hidden: &mut [bool]) {
+    fn mark_secrets(&self, text: &DecodedText, shortest: usize, hidden: &mut [bool]) {
         let mut done = 0;
-        for (at, _) in text.bytes.iter().enumerate().filter(|(_, byte)| self.begins_with(**byte)) {
+        for (at, _) in text.bytes.iter().enumerate().filter(|(_, byte)| self.may_start_secret(**byte)) {
             let found = self.longest_at(text.bytes.get(at..).unwrap_or_default());
             let place = found.filter(|length| *length >= shortest).and_then(|length| text.place(at, length));
             if let Some((start, end)) = place {
@@ -183,10 +188,10 @@ impl fmt::Debug for Mask {
 fn collect(value: &Value, secrets: &mut Vec<Zeroizing<Vec<u8>>>) {
     let mut add = |text: &str| {
         // The last piece overlaps the one before, because a short rest would match unrelated text.
-        let last = text.len().saturating_sub(PIECE);
-        for start in (0..text.len()).step_by(PIECE) {
+        let last = text.len().saturating_sub(MAX_SECRET_PART);
+        for start in (0..text.len()).step_by(MAX_SECRET_PART) {
             let rest = text.as_bytes().get(start.min(last)..).unwrap_or_default();
-            secrets.push(Zeroizing::new(rest.get(..PIECE).unwrap_or(rest).to_vec()));
+            secrets.push(Zeroizing::new(rest.get(..MAX_SECRET_PART).unwrap_or(rest).to_vec()));
         }
     };
 
@@ -302,9 +307,9 @@ impl DecodedText {
     /// characters that look like digits.
     fn decode_digits(&self, digits: &Digits, skipped: usize) -> Self {
         let mut out = Self::default();
-        // `run` counts the digits in a row. The lowest `bits` bits of `held` belong to the next byte, which
-        // begins at `start` in the original text.
-        let (mut run, mut held, mut bits, mut start) = (0, 0_u32, 0, 0);
+        // `run` counts the digits in a row. The lowest `bits` bits of `pending` belong to the next byte,
+        // which begins at `start` in the original text.
+        let (mut run, mut pending, mut bits, mut start) = (0, 0_u32, 0, 0);
         for (byte, (from, to)) in self.bytes.iter().zip(&self.places) {
             let Some(digit) = (digits.value_of)(*byte) else {
                 if !matches!(byte, b'\r' | b'\n') {
@@ -321,12 +326,12 @@ impl DecodedText {
             if bits == 0 {
                 start = *from;
             }
-            held = (held << digits.bits) | u32::from(digit);
+            pending = (pending << digits.bits) | u32::from(digit);
             bits += digits.bits;
 
             if bits >= 8 {
                 bits -= 8;
-                let [.., byte] = (held >> bits).to_be_bytes();
+                let [.., byte] = (pending >> bits).to_be_bytes();
                 out.bytes.push(byte);
                 out.places.push((start, *to));
                 start = *from;

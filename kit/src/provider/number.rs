@@ -56,7 +56,7 @@ impl DigitBudget {
     }
 
     /// Counts a number that was written with this many characters.
-    pub(super) const fn take(&mut self, number: &Number, written: usize) -> Result<(), JsonError> {
+    pub(super) const fn charge(&mut self, number: &Number, written: usize) -> Result<(), JsonError> {
         self.used = self.used.saturating_add(number.0.len().saturating_sub(written));
         if self.used > self.limit { Err(JsonError::TooManyDigits { limit: self.limit }) } else { Ok(()) }
     }
@@ -70,22 +70,22 @@ struct NumberParts<'a> {
 }
 
 /// Splits off leading digits.
-fn digits(text: &str) -> (&str, &str) {
+fn split_leading_digits(text: &str) -> (&str, &str) {
     let end = text.bytes().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
     text.split_at_checked(end).unwrap_or((text, ""))
 }
 
 /// Splits a JSON number into its parts. Returns `None` if it is invalid.
-fn parts(text: &str) -> Option<NumberParts<'_>> {
+fn split_number(text: &str) -> Option<NumberParts<'_>> {
     let unsigned = text.strip_prefix('-');
-    let (whole, mut rest) = digits(unsigned.unwrap_or(text));
+    let (whole, mut rest) = split_leading_digits(unsigned.unwrap_or(text));
     if whole.is_empty() || (whole.len() > 1 && whole.starts_with('0')) {
         return None;
     }
 
     let mut fraction = "";
     if let Some(after) = rest.strip_prefix('.') {
-        (fraction, rest) = digits(after);
+        (fraction, rest) = split_leading_digits(after);
         if fraction.is_empty() {
             return None;
         }
@@ -93,7 +93,7 @@ fn parts(text: &str) -> Option<NumberParts<'_>> {
 
     let mut exponent = None;
     if let Some(after) = rest.strip_prefix(['e', 'E']) {
-        let (found, left) = digits(after.strip_prefix(['+', '-']).unwrap_or(after));
+        let (found, left) = split_leading_digits(after.strip_prefix(['+', '-']).unwrap_or(after));
         if found.is_empty() || !left.is_empty() {
             return None;
         }
@@ -175,7 +175,7 @@ impl FromStr for Number {
 
     /// Parses a JSON number. Exponents are expanded.
     fn from_str(text: &str) -> Result<Self, NumberError> {
-        let parts = parts(text).ok_or(NumberError::Syntax)?;
+        let parts = split_number(text).ok_or(NumberError::Syntax)?;
         match parts.exponent {
             None => Ok(Self(text.into())),
             Some(exponent) => expand(&parts, exponent).map(|plain| Self(plain.into())),

@@ -72,7 +72,7 @@ impl FromStr for Type {
     fn from_str(text: &str) -> Result<Self, TypeError> {
         let mut parser = TypeParser { text, at: 0 };
         let ty = parser.ty(1)?;
-        parser.space();
+        parser.skip_space();
         if parser.rest().is_empty() { Ok(ty) } else { parser.fail("unexpected text after the type") }
     }
 }
@@ -149,8 +149,8 @@ impl<'a> TypeParser<'a> {
         Err(TypeError { column, message: message.into() })
     }
 
-    /// Skips white space. Returns whether it contained a line break.
-    fn space(&mut self) -> bool {
+    /// Returns whether the white space contained a line break.
+    fn skip_space(&mut self) -> bool {
         let rest = self.rest();
         let length =
             rest.find(|character| !matches!(character, ' ' | '\t' | '\r' | '\n')).unwrap_or(rest.len());
@@ -159,7 +159,7 @@ impl<'a> TypeParser<'a> {
     }
 
     fn accept(&mut self, token: char) -> bool {
-        self.space();
+        self.skip_space();
         let found = self.rest().starts_with(token);
         if found {
             self.at += token.len_utf8();
@@ -172,7 +172,7 @@ impl<'a> TypeParser<'a> {
     }
 
     fn name(&mut self) -> Option<&'a str> {
-        self.space();
+        self.skip_space();
         let rest = self.rest();
         let end = rest.find(|character| !is_name_part(character)).unwrap_or(rest.len());
         let name = rest.get(..end).filter(|name| name.starts_with(is_name_start))?;
@@ -185,7 +185,7 @@ impl<'a> TypeParser<'a> {
             return self.fail(format!("the type is nested deeper than {MAX_TYPE_DEPTH} levels"));
         }
 
-        self.space();
+        self.skip_space();
         let start = self.at;
         let Some(word) = self.name() else { return self.fail("a type is missing") };
         match word {
@@ -193,9 +193,9 @@ impl<'a> TypeParser<'a> {
             "number" => Ok(Type::Number),
             "bool" => Ok(Type::Bool),
             "any" => Ok(Type::Any),
-            "list" => self.of(depth).map(Type::List),
-            "set" => self.of(depth).map(Type::Set),
-            "map" => self.of(depth).map(Type::Map),
+            "list" => self.element_type(depth).map(Type::List),
+            "set" => self.element_type(depth).map(Type::Set),
+            "map" => self.element_type(depth).map(Type::Map),
             "tuple" => self.tuple(depth),
             "object" => self.object(depth),
             "optional" => self.fail_at(start, "`optional` is only allowed for fields of an object"),
@@ -204,7 +204,7 @@ impl<'a> TypeParser<'a> {
     }
 
     /// Parses `(T)`.
-    fn of(&mut self, depth: usize) -> Result<Box<Type>, TypeError> {
+    fn element_type(&mut self, depth: usize) -> Result<Box<Type>, TypeError> {
         self.require('(')?;
         let ty = self.ty(depth + 1)?;
         self.require(')')?;
@@ -247,7 +247,7 @@ impl<'a> TypeParser<'a> {
             }
 
             // Fields are separated by a comma, a line break, or both.
-            let line_ended = self.space();
+            let line_ended = self.skip_space();
             if !self.accept(',') && !line_ended {
                 if self.accept('}') {
                     break;
@@ -263,7 +263,7 @@ impl<'a> TypeParser<'a> {
     fn field(&mut self, depth: usize) -> Result<Field, TypeError> {
         let start = self.at;
         if self.name() == Some("optional") {
-            let ty = *self.of(depth)?;
+            let ty = *self.element_type(depth)?;
             return Ok(Field { ty, optional: true });
         }
         self.at = start;

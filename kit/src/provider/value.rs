@@ -292,7 +292,7 @@ impl fmt::Display for Path {
 
 /// A problem with part of a value. It doesn't repeat the value, which may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{message}", place(path))]
+#[error("{}{message}", path_prefix(path))]
 pub struct ValidationError {
     /// The part that is invalid; empty for the whole value.
     pub path: Path,
@@ -307,6 +307,6 @@ impl ValidationError {
     }
 }
 
-fn place(path: &Path) -> String {
+fn path_prefix(path: &Path) -> String {
     if path.0.is_empty() { String::new() } else { format!("`{path}`: ") }
 }

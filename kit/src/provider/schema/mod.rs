@@ -153,8 +153,8 @@ impl Schema {
         };
 
         undo.attrs = declared.attrs.read(std::mem::take(&mut undo.attrs));
-        let complaints = declared.attrs.check(&undo.attrs).err()?;
-        let first = complaints.first().map_or_default(ToString::to_string);
+        let errors = declared.attrs.check(&undo.attrs).err()?;
+        let first = errors.first().map_or_default(ToString::to_string);
         Some(wrong(undo, format!("but its attributes are invalid: {first}")))
     }
 
@@ -195,20 +195,20 @@ pub trait Declared {
 
 impl Declared for Attrs {
     fn check(&self, given: &Members) -> Result<Members, Vec<ValidationError>> {
-        let mut complaints = Vec::new();
+        let mut errors = Vec::new();
         let mut checked = Members::new();
 
         for name in given.keys().filter(|name| !self.contains_key(*name)) {
-            complaints.push(ValidationError { path: Path::of(name), message: unknown_attribute(self) });
+            errors.push(ValidationError { path: Path::of(name), message: unknown_attribute(self) });
         }
         for (name, attr) in self {
             match attr.value(name, given.get(name)) {
                 Ok(value) => checked.extend(value.map(|value| (name.clone(), value))),
-                Err(found) => complaints.extend(found),
+                Err(found) => errors.extend(found),
             }
         }
 
-        if complaints.is_empty() { Ok(checked) } else { Err(complaints) }
+        if errors.is_empty() { Ok(checked) } else { Err(errors) }
     }
 
     fn write(&self, checked: Members) -> Members {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::provider::convert::validate_at;
-use crate::provider::extension::strings;
+use crate::provider::extension::optional_string_list;
 use crate::provider::json::parse;
 use crate::provider::wire::shown;
 use crate::provider::{
@@ -21,7 +21,7 @@ const FILE: &str = "file";
 const MAX_FAULTS: usize = 50;
 /// Maximum memory for the defaults and allowed values of a schema, in bytes.
 // limit: a provider's schema: {bytes} in memory for defaults and allowed values
-const MAX_VALUES: usize = 16 << 20;
+const MAX_VALUE_BYTES: usize = 16 << 20;
 
 /// An error in a schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,11 +46,11 @@ pub enum SchemaError {
         found: String,
     },
     /// Parts of the schema are invalid.
-    #[error("{}", first(.0))]
+    #[error("{}", summarize_faults(.0))]
     Faults(Vec<SchemaFault>),
 }
 
-fn first(faults: &[SchemaFault]) -> String {
+fn summarize_faults(faults: &[SchemaFault]) -> String {
     let Some(first) = faults.first() else { return "the schema is not valid".to_owned() };
     let more = if faults.len() > 1 { format!(" (and {} more)", faults.len() - 1) } else { String::new() };
     format!("{}{more}", escape_bounded(&first.to_string(), 260))
@@ -90,7 +90,7 @@ impl Schema {
             Err(error) => missing(format!("the output is not a single JSON document: {error}")),
             Ok(parsed) => {
                 let mut read = Self::from_value(&parsed.value)?;
-                read.warnings.extend(parsed.repeated.map(|name| Warning::Repeated { name }));
+                read.warnings.extend(parsed.repeated_name.map(|name| Warning::Repeated { name }));
                 Ok(read)
             }
         }
@@ -109,9 +109,9 @@ impl Schema {
             let what = "found an object with the field `schema`; provide the schema itself";
             return Err(SchemaError::Missing(what.to_owned()));
         }
-        protocol(members.get("protocol"))?;
+        check_protocol(members.get("protocol"))?;
 
-        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), values: 0 };
+        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), value_bytes: 0 };
         let schema = reader.schema(members);
         if reader.faults.is_empty() {
             Ok(Decoded { value: schema, warnings: reader.warnings })
@@ -121,7 +121,7 @@ impl Schema {
     }
 }
 
-fn protocol(found: Option<&Value>) -> Result<(), SchemaError> {
+fn check_protocol(found: Option<&Value>) -> Result<(), SchemaError> {
     let found = match found {
         Some(Value::String(text)) if text.as_str() == PROTOCOL => return Ok(()),
         Some(Value::String(text)) => format!("\"{}\"", shown(text)),
@@ -144,7 +144,7 @@ impl<'a> SchemaObject<'a> {
         self.members.get(name).filter(|value| !value.is_null())
     }
 
-    fn inside(&self, name: &str) -> String {
+    fn place_of(&self, name: &str) -> String {
         if self.place.is_empty() { shown(name) } else { format!("{}.{}", self.place, shown(name)) }
     }
 }
@@ -152,17 +152,17 @@ impl<'a> SchemaObject<'a> {
 struct SchemaReader {
     faults: Vec<SchemaFault>,
     warnings: Vec<Warning>,
-    /// The memory that defaults and allowed values take, in bytes.
-    values: usize,
+    /// The memory that defaults and allowed values take.
+    value_bytes: usize,
 }
 
 impl SchemaReader {
     /// Counts a converted value, which can be much larger than its text. Returns `None` past the limit.
-    fn counted(&mut self, place: &str, value: Value) -> Option<Value> {
-        self.values = self.values.saturating_add(value.footprint());
-        if self.values > MAX_VALUES {
-            let limit = MAX_VALUES >> 20;
-            self.fault(
+    fn charge_memory(&mut self, place: &str, value: Value) -> Option<Value> {
+        self.value_bytes = self.value_bytes.saturating_add(value.footprint());
+        if self.value_bytes > MAX_VALUE_BYTES {
+            let limit = MAX_VALUE_BYTES >> 20;
+            self.add_fault(
                 place.to_owned(),
                 format!("defaults and allowed values take more than {limit} MiB of memory"),
             );
@@ -171,7 +171,7 @@ impl SchemaReader {
         Some(value)
     }
 
-    fn fault(&mut self, place: String, message: impl Into<String>) {
+    fn add_fault(&mut self, place: String, message: impl Into<String>) {
         if self.faults.len() < MAX_FAULTS {
             self.faults.push(SchemaFault { place, message: message.into() });
         }
@@ -187,7 +187,7 @@ impl SchemaReader {
         let at = SchemaObject { place: String::new(), members };
         let name = self.text(&at, "name");
         if name.is_empty() {
-            self.fault("name".to_owned(), "expected a non-empty string");
+            self.add_fault("name".to_owned(), "expected a non-empty string");
         }
 
         let mut schema = Schema {
@@ -198,17 +198,17 @@ impl SchemaReader {
             ..Schema::default()
         };
 
-        for (name, action) in self.each(&at, "actions") {
+        for (name, action) in self.named_objects(&at, "actions") {
             let action = self.action(&action);
             schema.actions.insert(name, action);
         }
 
         // After another fault, these may only be empty because they could not be read.
         if schema.version.is_empty() && self.faults.is_empty() {
-            self.fault("version".to_owned(), "expected a non-empty string");
+            self.add_fault("version".to_owned(), "expected a non-empty string");
         }
         if schema.actions.is_empty() && self.faults.is_empty() {
-            self.fault("actions".to_owned(), "expected at least one action");
+            self.add_fault("actions".to_owned(), "expected at least one action");
         }
 
         schema.extensions = self.extensions(&at);
@@ -216,7 +216,7 @@ impl SchemaReader {
     }
 
     fn unexpected(&mut self, place: String, expected: &str, found: &Value) {
-        self.fault(place, format!("expected {expected}, found {}", found.kind()));
+        self.add_fault(place, format!("expected {expected}, found {}", found.kind()));
     }
 
     /// Reads an optional member, and reports it if `read` doesn't accept its type.
@@ -230,7 +230,7 @@ impl SchemaReader {
         let value = at.get(name)?;
         let read = read(value);
         if read.is_none() {
-            self.unexpected(at.inside(name), expected, value);
+            self.unexpected(at.place_of(name), expected, value);
         }
         read
     }
@@ -238,20 +238,20 @@ impl SchemaReader {
     fn object<'a>(&mut self, at: &SchemaObject<'a>, name: &str) -> Option<SchemaObject<'a>> {
         Some(SchemaObject {
             members: self.member(at, name, "an object", Value::as_object)?,
-            place: at.inside(name),
+            place: at.place_of(name),
         })
     }
 
     /// Reads an object whose members are objects.
-    fn each<'a>(&mut self, at: &SchemaObject<'a>, member: &str) -> Vec<(String, SchemaObject<'a>)> {
+    fn named_objects<'a>(&mut self, at: &SchemaObject<'a>, member: &str) -> Vec<(String, SchemaObject<'a>)> {
         let mut found = Vec::new();
         let Some(at) = self.object(at, member) else { return found };
 
         for (name, value) in at.members {
-            let place = at.inside(name);
+            let place = at.place_of(name);
             match value {
                 _ if !is_name(name) => {
-                    self.fault(place, "the name must consist of letters, digits, `_` and `-`");
+                    self.add_fault(place, "the name must consist of letters, digits, `_` and `-`");
                 }
                 Value::Object(members) => found.push((name.clone(), SchemaObject { place, members })),
                 other => self.unexpected(place, "an object", other),
@@ -263,7 +263,7 @@ impl SchemaReader {
 
     fn attrs(&mut self, at: &SchemaObject<'_>, member: &str) -> Attrs {
         let mut attrs = Attrs::new();
-        for (name, at) in self.each(at, member) {
+        for (name, at) in self.named_objects(at, member) {
             let Some(mut attr) = self.attr(&at, &name) else { continue };
             // In Orchard, configuration attributes have the member `path`, but an action's attribute is only
             // a path if its name is `file`. `x_path` is our extension.
@@ -281,7 +281,7 @@ impl SchemaReader {
         let outputs = self.object(at, "outputs");
         let outputs = outputs.and_then(|outputs| self.attr(&outputs, "outputs"));
         if outputs.as_ref().is_some_and(|outputs| !matches!(outputs.ty, Type::Any | Type::Object(_))) {
-            self.fault(at.inside("outputs"), "the type must be `object({…})` or `any`");
+            self.add_fault(at.place_of("outputs"), "the type must be `object({…})` or `any`");
         }
 
         ActionSchema {
@@ -297,14 +297,14 @@ impl SchemaReader {
 
     /// Returns `None` and reports an error if the type is invalid.
     fn attr(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<AttrSchema> {
-        // The limit of memory is exceeded, which `counted` has already reported.
-        if self.values > MAX_VALUES {
+        // The memory limit is exceeded, which has already been reported.
+        if self.value_bytes > MAX_VALUE_BYTES {
             return None;
         }
 
         let text = self.text(at, "type");
         let ty = if text.is_empty() { Ok(Type::Any) } else { text.parse::<Type>() };
-        let ty = ty.map_err(|error| self.fault(at.inside("type"), error.to_string())).ok()?;
+        let ty = ty.map_err(|error| self.add_fault(at.place_of("type"), error.to_string())).ok()?;
 
         let mut attr = AttrSchema::new(ty);
         attr.required = self.flag(at, "required").unwrap_or_default();
@@ -315,11 +315,11 @@ impl SchemaReader {
         attr.path_marks.has_x_path = self.flag(at, "x_path").unwrap_or_default();
         attr.default = at.get("default").cloned();
         let default = attr.default.as_ref().map(|default| validate_at(Path::of(name), &attr.ty, default));
-        if let Some(Err(complaints)) = &default {
+        if let Some(Err(errors)) = &default {
             // Only a warning: an invalid default matters only if the attribute is omitted, and causes an
             // error then.
-            for complaint in complaints {
-                self.warn(at.inside("default"), &complaint.to_string());
+            for error in errors {
+                self.warn(at.place_of("default"), &error.to_string());
             }
         }
 
@@ -328,30 +328,30 @@ impl SchemaReader {
         }
 
         let default =
-            default.and_then(Result::ok).and_then(|value| self.counted(&at.inside("default"), value));
+            default.and_then(Result::ok).and_then(|value| self.charge_memory(&at.place_of("default"), value));
         self.choices(at, name, default.as_ref(), &mut attr);
         Some(attr)
     }
 
     fn choices(&mut self, at: &SchemaObject<'_>, name: &str, default: Option<&Value>, attr: &mut AttrSchema) {
-        let place = at.inside("x_enum");
+        let place = at.place_of("x_enum");
         for choice in self.member(at, "x_enum", "a list", Value::as_list).unwrap_or_default() {
             match validate_at(Path::of(name), &attr.ty, choice) {
                 Ok(choice) => {
-                    let Some(choice) = self.counted(&place, choice) else { return };
+                    let Some(choice) = self.charge_memory(&place, choice) else { return };
                     attr.choices.push(choice);
                 }
-                Err(complaints) => {
-                    for complaint in complaints {
-                        self.fault(place.clone(), complaint.to_string());
+                Err(errors) => {
+                    for error in errors {
+                        self.add_fault(place.clone(), error.to_string());
                     }
                 }
             }
         }
 
-        let outside = default.is_some_and(|default| !attr.choices.contains(default));
-        if outside && !attr.choices.is_empty() {
-            self.warn(at.inside("default"), "the default is not one of the allowed values");
+        let is_default_not_allowed = default.is_some_and(|default| !attr.choices.contains(default));
+        if is_default_not_allowed && !attr.choices.is_empty() {
+            self.warn(at.place_of("default"), "the default is not one of the allowed values");
         }
     }
 
@@ -364,14 +364,16 @@ impl SchemaReader {
         if let Some(most) = self.integer(&at, "max_in_flight") {
             extensions.max_in_flight = u32::try_from(most).unwrap_or(u32::MAX);
             if most == 0 {
-                self.warn(at.inside("max_in_flight"), "0 is treated as 1");
+                self.warn(at.place_of("max_in_flight"), "0 is treated as 1");
                 extensions.max_in_flight = 1;
             }
         }
 
         // Every member but these two names an optional feature of the protocol, and says if it is offered.
-        let own = ["require", "max_in_flight"];
-        for (name, value) in at.members.iter().filter(|(name, _)| !own.contains(&name.as_str())) {
+        let non_feature_members = ["require", "max_in_flight"];
+        for (name, value) in
+            at.members.iter().filter(|(name, _)| !non_feature_members.contains(&name.as_str()))
+        {
             match value {
                 Value::Bool(true) => extensions.offered.push(name.clone()),
                 Value::Bool(false) | Value::Null => {}
@@ -379,12 +381,12 @@ impl SchemaReader {
                 _ if Extension::from_name(name).is_none() => {
                     extensions.offered.push(name.clone());
                 }
-                other => self.unexpected(at.inside(name), "true or false", other),
+                other => self.unexpected(at.place_of(name), "true or false", other),
             }
         }
 
         // A provider that requires an extension also supports it.
-        let needed = extensions.require.iter().filter(|name| !own.contains(&name.as_str()));
+        let needed = extensions.require.iter().filter(|name| !non_feature_members.contains(&name.as_str()));
         extensions.offered.extend(needed.cloned());
         extensions.offered.sort();
         extensions.offered.dedup();
@@ -402,14 +404,14 @@ impl SchemaReader {
     fn integer(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<u64> {
         let number = at.get(name)?.as_u64();
         if number.is_none() {
-            self.fault(at.inside(name), "expected a non-negative integer");
+            self.add_fault(at.place_of(name), "expected a non-negative integer");
         }
         number
     }
 
     fn list_of_text(&mut self, at: &SchemaObject<'_>, name: &str) -> Vec<String> {
-        strings(at.members, name).unwrap_or_else(|| {
-            self.fault(at.inside(name), "expected a list of strings");
+        optional_string_list(at.members, name).unwrap_or_else(|| {
+            self.add_fault(at.place_of(name), "expected a list of strings");
             Vec::new()
         })
     }

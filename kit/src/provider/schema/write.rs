@@ -13,15 +13,15 @@ impl Schema {
         self.to_value_with("path")
     }
 
-    /// `is_path` is the name of the member that marks paths in the configuration. An earlier release wrote
-    /// `x_path`, and its text is still needed to compare digests.
-    pub(in crate::provider) fn to_value_with(&self, is_path: &str) -> Value {
+    /// An earlier release marked paths in the configuration with `x_path`, and its text is still needed to
+    /// compare digests.
+    pub(in crate::provider) fn to_value_with(&self, path_member: &str) -> Value {
         let actions = self.actions.iter().map(|(name, action)| (name.as_str(), action.to_value()));
         object([
             ("name", Some(self.name.as_str().into())),
             ("version", Some(self.version.as_str().into())),
             ("protocol", Some(PROTOCOL.into())),
-            ("config", Some(attrs(&self.config, is_path))),
+            ("config", Some(attrs(&self.config, path_member))),
             ("actions", Some(actions.collect())),
             ("x_protocols", texts(&self.protocols)),
             ("x_extensions", self.extensions.as_ref().map(Extensions::to_value)),
@@ -46,9 +46,8 @@ fn flag(flag: bool) -> Option<Value> {
     flag.then(|| true.into())
 }
 
-/// `is_path` is the name of the member that marks paths.
-fn attrs(attrs: &Attrs, is_path: &str) -> Value {
-    attrs.iter().map(|(name, attr)| (name.as_str(), attr.to_value(is_path))).collect()
+fn attrs(attrs: &Attrs, path_member: &str) -> Value {
+    attrs.iter().map(|(name, attr)| (name.as_str(), attr.to_value(path_member))).collect()
 }
 
 impl ActionSchema {
@@ -67,7 +66,7 @@ impl ActionSchema {
 }
 
 impl AttrSchema {
-    fn to_value(&self, is_path: &str) -> Value {
+    fn to_value(&self, path_member: &str) -> Value {
         let choices = (!self.choices.is_empty()).then(|| self.choices.iter().cloned().collect());
         object([
             ("type", Some(self.ty.to_string().into())),
@@ -75,7 +74,7 @@ impl AttrSchema {
             ("default", self.default.clone()),
             ("description", text(&self.description)),
             ("x_sensitive", flag(self.sensitive)),
-            (is_path, flag(self.is_path)),
+            (path_member, flag(self.is_path)),
             ("x_deprecated", self.deprecated.as_deref().and_then(text)),
             ("x_enum", choices),
         ])
@@ -99,9 +98,14 @@ impl Schema {
     /// Formats the schema as plain text: name, version, configuration, and actions with their attributes and
     /// outputs. Text from the provider is escaped and shortened. Sensitive defaults are not shown.
     pub fn to_text(&self) -> String {
-        let mut lines = vec![format!("{} {} (protocol 1)", safe(&self.name), safe(&self.version))];
+        let mut lines = vec![format!(
+            "{} {} (protocol 1)",
+            escape_for_display(&self.name),
+            escape_for_display(&self.version)
+        )];
         if let Some(extensions) = &self.extensions {
-            let mut names = extensions.offered.iter().map(|name| safe(name)).collect::<Vec<_>>();
+            let mut names =
+                extensions.offered.iter().map(|name| escape_for_display(name)).collect::<Vec<_>>();
             if extensions.max_in_flight > 0 {
                 names.push(format!("{} concurrent calls", extensions.max_in_flight));
             }
@@ -111,7 +115,11 @@ impl Schema {
 
         lines.push(format!("\nconfig\n  {}", attr_lines(&self.config).join("\n  ")));
         for (name, action) in &self.actions {
-            lines.push(format!("\naction {}\n  {}", safe(name), action_lines(action).join("\n  ")));
+            lines.push(format!(
+                "\naction {}\n  {}",
+                escape_for_display(name),
+                action_lines(action).join("\n  ")
+            ));
         }
 
         lines.join("\n") + "\n"
@@ -121,11 +129,11 @@ impl Schema {
 fn action_lines(action: &ActionSchema) -> Vec<String> {
     let mut lines = Vec::new();
     if !action.description.is_empty() {
-        lines.push(safe(&action.description));
+        lines.push(escape_for_display(&action.description));
     }
     lines.extend(attr_lines(&action.attrs));
     lines.push(match &action.outputs {
-        Some(outputs) => format!("outputs {}{}", outputs.ty, about(outputs)),
+        Some(outputs) => format!("outputs {}{}", outputs.ty, describe_attr(outputs)),
         None => "outputs not declared".to_owned(),
     });
 
@@ -150,36 +158,45 @@ fn attr_lines(attrs: &Attrs) -> Vec<String> {
         return vec!["no attributes".to_owned()];
     }
     let width = attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default().min(30);
-    attrs.iter().map(|(name, attr)| format!("{:width$}  {}{}", safe(name), attr.ty, about(attr))).collect()
+    attrs
+        .iter()
+        .map(|(name, attr)| {
+            format!("{:width$}  {}{}", escape_for_display(name), attr.ty, describe_attr(attr))
+        })
+        .collect()
 }
 
 /// Everything about an attribute except its type.
-fn about(attr: &AttrSchema) -> String {
+fn describe_attr(attr: &AttrSchema) -> String {
     let mut notes = Vec::new();
     notes.extend(attr.required.then(|| "required".to_owned()));
     notes.extend(attr.default.as_ref().map(|default| {
         if attr.sensitive {
             "has a default".to_owned()
         } else {
-            format!("default {}", safe(&default.to_json()))
+            format!("default {}", escape_for_display(&default.to_json()))
         }
     }));
 
     if !attr.choices.is_empty() && !attr.sensitive {
-        let choices: Vec<_> = attr.choices.iter().map(|choice| safe(&choice.to_json())).collect();
+        let choices: Vec<_> =
+            attr.choices.iter().map(|choice| escape_for_display(&choice.to_json())).collect();
         notes.push(format!("one of {}", choices.join(" ")));
     }
     notes.extend(attr.sensitive.then(|| "sensitive".to_owned()));
     notes.extend(attr.is_path.then(|| "path".to_owned()));
-    notes.extend(attr.deprecated.as_ref().map(|why| format!("deprecated: {}", safe(why))));
+    notes.extend(attr.deprecated.as_ref().map(|why| format!("deprecated: {}", escape_for_display(why))));
 
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
-    let description =
-        if attr.description.is_empty() { String::new() } else { format!("  {}", safe(&attr.description)) };
+    let description = if attr.description.is_empty() {
+        String::new()
+    } else {
+        format!("  {}", escape_for_display(&attr.description))
+    };
     format!("{notes}{description}")
 }
 
-fn safe(text: &str) -> String {
+fn escape_for_display(text: &str) -> String {
     escape_bounded(text, MAX_TEXT)
 }
 

@@ -198,15 +198,15 @@ impl From<SyntaxError> for FrameError {
 /// # Errors
 /// [`FrameError`]. The host must end the session, unless it tolerates stray lines.
 pub fn decode(line: &[u8], limits: &Limits) -> Result<Decoded<Frame>, FrameError> {
-    let Some((members, mut warnings)) = members(line, limits)? else {
+    let Some((members, mut warnings)) = parse_line_members(line, limits)? else {
         return Ok(Decoded::new(Frame::Blank));
     };
-    let frame = frame(members, &mut warnings)?;
+    let frame = frame_from_members(members, &mut warnings)?;
     Ok(Decoded { value: frame, warnings })
 }
 
 /// Parses the JSON object on a line. Returns `None` for a blank line.
-fn members(line: &[u8], limits: &Limits) -> Result<Option<(Members, Vec<Warning>)>, FrameError> {
+fn parse_line_members(line: &[u8], limits: &Limits) -> Result<Option<(Members, Vec<Warning>)>, FrameError> {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
@@ -220,15 +220,16 @@ fn members(line: &[u8], limits: &Limits) -> Result<Option<(Members, Vec<Warning>
 
     let text =
         std::str::from_utf8(line).map_err(|error| FrameError::NotUtf8 { offset: error.valid_up_to() })?;
-    let Parsed { value, repeated, replaced } = parse(text, limits)?;
+    let Parsed { value, repeated_name, has_replaced_surrogate } = parse(text, limits)?;
     let Value::Object(members) = value else { return Err(FrameError::NotObject { found: value.kind() }) };
 
-    let mut warnings: Vec<Warning> = repeated.map(|name| Warning::Repeated { name }).into_iter().collect();
-    warnings.extend(replaced.then_some(Warning::Replaced));
+    let mut warnings: Vec<Warning> =
+        repeated_name.map(|name| Warning::Repeated { name }).into_iter().collect();
+    warnings.extend(has_replaced_surrogate.then_some(Warning::Replaced));
     Ok(Some((members, warnings)))
 }
 
-fn frame(mut members: Members, warnings: &mut Vec<Warning>) -> Result<Frame, FrameError> {
+fn frame_from_members(mut members: Members, warnings: &mut Vec<Warning>) -> Result<Frame, FrameError> {
     let result = members.remove("result");
     // Like in Go, an error that is null counts as missing.
     let error = members.remove("error").filter(|error| !error.is_null());

@@ -1,6 +1,6 @@
 //! Requests of the host, for each method: encoding, and decoding for providers.
 
-use super::{encode_frame, members, shown};
+use super::{encode_frame, parse_line_members, shown};
 use crate::provider::json::Part;
 use crate::provider::{
     CallId, EncodeError, EncodedFrame, ErrorCode, HostHello, Limits, Members, Path, ProviderError,
@@ -233,8 +233,8 @@ pub struct RequestError {
 /// The error to reply with, and the id.
 pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, RequestError> {
     let fail = |id, code, message: String| RequestError { id, error: ProviderError::new(code, message) };
-    let members =
-        members(line, limits).map_err(|error| fail(None, ErrorCode::InvalidRequest, error.to_string()))?;
+    let members = parse_line_members(line, limits)
+        .map_err(|error| fail(None, ErrorCode::InvalidRequest, error.to_string()))?;
     let Some((mut members, _)) = members else { return Ok(Incoming::Blank) };
 
     let params = members.remove("params");
