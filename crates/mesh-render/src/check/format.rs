@@ -104,7 +104,7 @@ impl RenderContext<'_> {
 }
 
 impl ParsedTemplate {
-    /// Renders the template with one value per placeholder, in order. `meanings` say where each comes from.
+    /// Renders the template with one value per placeholder, in order.
     ///
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
@@ -142,11 +142,11 @@ impl ParsedTemplate {
         values: &[Value],
     ) -> Result<Vec<(InsertedValue, Kind)>, CheckError> {
         let mut filtered = Vec::new();
-        for (at, (placeholder, meaning)) in self.template.placeholders().zip(meanings).enumerate() {
+        for (at, (placeholder, origin)) in self.template.placeholders().zip(meanings).enumerate() {
             let value = values.get(at).cloned().unwrap_or_default();
             let inserted = InsertedValue::new(value, &placeholder.filters)
                 .map_err(|error| CheckError::value(placeholder, error.into()))?;
-            filtered.push((inserted, meaning.kind()));
+            filtered.push((inserted, origin.kind()));
         }
         Ok(filtered)
     }
@@ -257,8 +257,8 @@ impl ParsedTemplate {
 
 /// Whether an output of a Jinja template is the text of one of its collections.
 fn is_collection(output: &InsertedValue, meanings: &[Meaning], values: &[Value]) -> bool {
-    meanings.iter().zip(values).any(|(meaning, value)| {
-        meaning.kind() == Kind::Collected && value.as_bytes() == output.intended.as_bytes()
+    meanings.iter().zip(values).any(|(origin, value)| {
+        origin.kind() == Kind::Collected && value.as_bytes() == output.intended.as_bytes()
     })
 }
 

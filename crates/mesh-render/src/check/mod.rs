@@ -44,7 +44,7 @@ pub struct PreparedFile {
 /// The source of the content of a file or an item.
 #[derive(Debug, Clone)]
 pub enum ContentSource {
-    /// A template, with the meanings of its placeholders in order.
+    /// A template, with the origin of each placeholder, in order.
     Template(ParsedTemplate, Vec<Meaning>),
     /// A single value, which is the whole content.
     Value(NeededValue),
@@ -93,8 +93,7 @@ pub fn prepare(
 
     for (file, source) in plan.contents.files.iter().zip(sources.files) {
         let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
-        let sensitive =
-            meanings.iter().any(|meaning| matches!(meaning.kind(), Kind::Secret | Kind::Consumers));
+        let sensitive = meanings.iter().any(|origin| matches!(origin.kind(), Kind::Secret | Kind::Consumers));
         if sensitive {
             check_sensitive_file(file, &meanings)?;
         }
@@ -105,8 +104,8 @@ pub fn prepare(
 
     for (item, source) in plan.contents.items.iter().zip(sources.items) {
         let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
-        for (placeholder, meaning) in source.template.placeholders().zip(&meanings) {
-            let what = match meaning.kind() {
+        for (placeholder, origin) in source.template.placeholders().zip(&meanings) {
+            let what = match origin.kind() {
                 Kind::Secret => {
                     "a collection item cannot contain secrets, because it is stored in a bucket \
                     on the broker"
@@ -136,7 +135,7 @@ fn check_sensitive_file(file: &FilePlan, meanings: &[Meaning]) -> Result<(), Che
         return Err(fault("the file contains a secret, but its `mode` allows other users to read it"));
     }
 
-    let has_consumers = meanings.iter().any(|meaning| meaning.kind() == Kind::Consumers);
+    let has_consumers = meanings.iter().any(|origin| origin.kind() == Kind::Consumers);
     if has_consumers && file.write != WriteMode::Owned {
         return Err(fault("a file that lists a provider's consumers must be `owned`"));
     }
@@ -198,15 +197,15 @@ fn resolve_placeholders(
 ) -> Result<Vec<Meaning>, CheckError> {
     let mut found = Vec::new();
     for placeholder in source.template.placeholders() {
-        let meaning = resolve_placeholder(module, node, plan, placeholder)
+        let origin = resolve_placeholder(module, node, plan, placeholder)
             .map_err(|what| source.placeholder_error(placeholder, what, similar_name(plan, placeholder)))?;
-        if let Meaning::Needed(want) | Meaning::Bound(want, _) = &meaning {
+        if let Meaning::Needed(want) | Meaning::Bound(want, _) = &origin {
             prepared.wants.insert(want.clone());
             if !placeholder.is_optional {
                 prepared.required.insert(want.clone());
             }
         }
-        found.push(meaning);
+        found.push(origin);
     }
 
     source.check_format(&found)?;

@@ -105,8 +105,8 @@ impl Values<'_> {
     pub fn complete_for(&self, rendered: &ContentSource) -> Result<(), Incomplete> {
         let mut blockers = Blockers::default();
         if let ContentSource::Template(_, meanings) = rendered {
-            for meaning in meanings {
-                if let Meaning::Needed(want) | Meaning::Bound(want, _) = meaning {
+            for origin in meanings {
+                if let Meaning::Needed(want) | Meaning::Bound(want, _) = origin {
                     self.check(want, &mut blockers);
                 }
             }
@@ -119,8 +119,8 @@ impl Values<'_> {
     /// Checks placement values, such as ports, which the plan itself has, and the keys of bound values.
     fn check_keys(&self, rendered: &ContentSource, blockers: &mut Blockers) {
         let ContentSource::Template(source, meanings) = rendered else { return };
-        for (placeholder, meaning) in source.template.placeholders().zip(meanings) {
-            let is_missing = match meaning {
+        for (placeholder, origin) in source.template.placeholders().zip(meanings) {
+            let is_missing = match origin {
                 Meaning::Placement(kind, name) => {
                     self.check_registry(*kind, blockers);
                     self.plan.placement.get(kind).is_none_or(|values| !values.contains_key(name))
@@ -236,7 +236,7 @@ impl Values<'_> {
         skipped: &mut Skipped,
     ) -> Result<Vec<Value>, CheckError> {
         let found = source.template.placeholders().zip(meanings);
-        let values = found.map(|(placeholder, meaning)| match self.value(meaning, skipped) {
+        let values = found.map(|(placeholder, origin)| match self.value(origin, skipped) {
             // Only templates with Ansible's rules accept null. For others it is an error.
             Err(ValueError::Null) if source.follows_ansible() => Ok(Value::null()),
             value => value.map_err(|error| CheckError::value(placeholder, error.into())),
@@ -255,9 +255,9 @@ impl Values<'_> {
         }
     }
 
-    fn value(&self, meaning: &Meaning, skipped: &mut Skipped) -> Result<Value, ValueError> {
+    fn value(&self, origin: &Meaning, skipped: &mut Skipped) -> Result<Value, ValueError> {
         let stored = |value: Option<&Json>| value.map_or(Ok(Value::default()), Value::stored);
-        let (want, key) = match meaning {
+        let (want, key) = match origin {
             Meaning::Placement(kind, name) => {
                 return stored(self.plan.placement.get(kind).and_then(|values| values.get(name)));
             }
