@@ -24,15 +24,14 @@ pub(crate) const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"
 "x_extensions":{"max_in_flight":64,"cancel":true}}"#;
 
 /// An upper bound; the timeout of the call ends first.
-const LONGEST: Duration = Duration::from_hours(24 * 7);
+const MAX_RUN_TIME: Duration = Duration::from_hours(24 * 7);
 /// Time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(2);
+const TERM_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for the rest of the output after the program has exited.
 const PIPE_GRACE: Duration = Duration::from_millis(200);
 /// Maximum size of a program's output, in bytes.
 const MAX_STDOUT: usize = 1024 * 1024;
-/// How many lines of a failed program's standard output are logged, if any.
-const STDOUT_LINES: usize = 20;
+const LOGGED_STDOUT_LINES: usize = 20;
 
 pub(super) struct Exec {
     pub surroundings: Surroundings,
@@ -55,15 +54,14 @@ impl AsyncProvider for Exec {
     }
 }
 
-/// A list of strings; `None` if the attribute is missing.
-fn strings(attrs: &Members, name: &str) -> Option<Vec<String>> {
+fn string_list_attr(attrs: &Members, name: &str) -> Option<Vec<String>> {
     let items = attrs.get(name)?.as_list()?;
     Some(items.iter().filter_map(Value::as_str).map(str::to_owned).collect())
 }
 
 /// A line of a program's standard error as a structured log line that names the server. Many programs run at
 /// once, so the reader of our log could not tell otherwise.
-fn naming_server(line: &str, server: &str) -> String {
+fn log_line_for_server(line: &str, server: &str) -> String {
     let LogEvent { level, message, mut fields } = LogReader::default().read(line.as_bytes());
     let level = format!("{level:?}").to_lowercase();
     for (name, value) in [("level", level.as_str()), ("msg", &message), ("host", server)] {
@@ -75,7 +73,7 @@ fn naming_server(line: &str, server: &str) -> String {
 async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
     let (attrs, surroundings) = (&call.attrs, exec.surroundings.clone());
     let refused = |message: String| ProviderError::new(ErrorCode::ValidationFailed, message);
-    let mut command = strings(attrs, "command").unwrap_or_default().into_iter();
+    let mut command = string_list_attr(attrs, "command").unwrap_or_default().into_iter();
     let Some(program) = command.next().filter(|program| !program.is_empty()) else {
         return Err(refused("`command` is empty; its first item must be the executable to run".to_owned()));
     };
@@ -87,21 +85,29 @@ async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
         directory: surroundings.directory,
         user: None,
     };
-    let limits = RunLimits { timeout: LONGEST, grace: GRACE, pipe_grace: PIPE_GRACE, max_stdout: MAX_STDOUT };
+    let limits = RunLimits {
+        timeout: MAX_RUN_TIME,
+        grace: TERM_GRACE,
+        pipe_grace: PIPE_GRACE,
+        max_stdout: MAX_STDOUT,
+    };
     let input = attrs.get("stdin").and_then(Value::as_str).unwrap_or_default().as_bytes();
 
     // A builtin only gets a context from the steps of a server, whose name is in `run`.
     let server = call.context.as_ref().map(|context| context.run.as_str()).filter(|name| !name.is_empty());
-    let say = |line: String| {
+    let log_line = |line: String| {
         // Drop the line if too many are waiting.
-        let _ = exec.log.try_send(server.map_or_else(|| line.clone(), |server| naming_server(&line, server)));
+        let _ = exec
+            .log
+            .try_send(server.map_or_else(|| line.clone(), |server| log_line_for_server(&line, server)));
     };
 
-    // The host of this provider knows the secrets, and masks them.
-    match execute(&launch, &limits, &surroundings.orphans, input, |_| true, &Mask::default(), say).await {
-        Ok(run) => ended(&program, &run, attrs).inspect_err(|_| {
+    // The provider runner knows the secrets, and masks them.
+    match execute(&launch, &limits, &surroundings.orphans, input, |_| true, &Mask::default(), log_line).await
+    {
+        Ok(run) => execution_result(&program, &run, attrs).inspect_err(|_| {
             if exec.logs_stdout {
-                last_lines(&run.stdout).into_iter().for_each(say);
+                last_lines(&run.stdout).into_iter().for_each(log_line);
             }
         }),
         Err(RunError::Start(error)) => Err(refused(format!("{program} could not be started: {error}"))),
@@ -113,14 +119,14 @@ async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
 
 fn last_lines(stdout: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(stdout);
-    let earlier = text.lines().count().saturating_sub(STDOUT_LINES);
-    text.lines().skip(earlier).map(|line| format!("stdout: {line}")).collect()
+    let skipped = text.lines().count().saturating_sub(LOGGED_STDOUT_LINES);
+    text.lines().skip(skipped).map(|line| format!("stdout: {line}")).collect()
 }
 
-fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, ProviderError> {
+fn execution_result(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, ProviderError> {
     let failed = |what: String| {
         let mut error = ProviderError::new(ErrorCode::ExecuteFailed, what);
-        error.detail = Some(run.stderr.join("\n")).filter(|said| !said.is_empty());
+        error.detail = Some(run.stderr.join("\n")).filter(|stderr| !stderr.is_empty());
         error
     };
 
@@ -131,7 +137,7 @@ fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, Pr
     match run.status {
         Some(status) if status.success() => {
             let printed = String::from_utf8_lossy(&run.stdout);
-            let undo = strings(attrs, "undo").filter(|command| !command.is_empty()).map(|command| {
+            let undo = string_list_attr(attrs, "undo").filter(|command| !command.is_empty()).map(|command| {
                 let command = command.into_iter().map(Value::from).collect();
                 let attrs = Members::from([("command".to_owned(), Value::List(command))]);
                 Invocation { action: "run".to_owned(), attrs }

@@ -37,10 +37,9 @@ pub(crate) const SCHEMA: &str = r#"{"name":"file","version":"1.0.0","protocol":"
 "x_idempotent":true,"x_returns_undo":true}},
 "x_extensions":{"max_in_flight":64,"call_context":true}}"#;
 
-/// The default permissions.
-const MODE: u32 = 0o644;
+const DEFAULT_MODE: u32 = 0o644;
 /// Maximum number of copies of a line. The largest accepted file can't have more.
-const MOST_COPIES: u64 = 1024 * 1024;
+const MAX_COPIES: u64 = 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct Files {
@@ -50,7 +49,7 @@ pub(super) struct Files {
 
 impl AsyncProvider for Files {
     fn configure(&self, config: &Members) -> Result<(), ProviderError> {
-        let root = PathBuf::from(text(config, "root"));
+        let root = PathBuf::from(string_attr(config, "root"));
         if !root.is_absolute() || !root.is_dir() {
             let message =
                 format!("`root`: {} is not the absolute path of an existing directory", root.display());
@@ -63,14 +62,14 @@ impl AsyncProvider for Files {
 
     async fn execute(&self, call: Execute, _: CancellationToken) -> Result<Executed, ProviderError> {
         let root = Arc::clone(&self.root);
-        let act = move || act(&root.lock(), &call);
-        let done = spawn_blocking(act).await;
+        let work = move || run_action(&root.lock(), &call);
+        let done = spawn_blocking(work).await;
         done.unwrap_or_else(|error| Err(ProviderError::new(ErrorCode::InternalError, error.to_string())))
     }
 }
 
 /// The string, or an empty one if the attribute is missing.
-fn text<'m>(attrs: &'m Members, name: &str) -> &'m str {
+fn string_attr<'m>(attrs: &'m Members, name: &str) -> &'m str {
     attrs.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -78,68 +77,67 @@ fn members<const N: usize>(each: [(&str, Value); N]) -> Members {
     each.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn act(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
-    let path = text(&call.attrs, "path");
+fn run_action(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
+    let path = string_attr(&call.attrs, "path");
     let line = || {
-        let line = text(&call.attrs, "line");
+        let line = string_attr(&call.attrs, "line");
         if line.is_empty() || line.contains(['\n', '\r']) {
-            return Err(refused("`line` must be a single, non-empty line"));
+            return Err(validation_error("`line` must be a single, non-empty line"));
         }
         Ok(line)
     };
 
     match call.action.as_str() {
-        "write" => write(root, path, text(&call.attrs, "content"), mode(&call.attrs)?),
+        "write" => write(root, path, string_attr(&call.attrs, "content"), mode_attr(&call.attrs)?),
         "remove" => remove(root, path),
         "line_add" => {
             let is_repeated = call.context.as_ref().is_some_and(|context| context.attempt > 1);
-            line_add(root, path, line()?, copies(&call.attrs, "count")?, is_repeated)
+            line_add(root, path, line()?, count_attr(&call.attrs, "count")?, is_repeated)
         }
         // Only actions that `SCHEMA` declares get here.
-        _ => line_remove(root, path, line()?, copies(&call.attrs, "keep")?),
+        _ => line_remove(root, path, line()?, count_attr(&call.attrs, "keep")?),
     }
 }
 
-fn mode(attrs: &Members) -> Result<u32, ProviderError> {
-    let Some(given) = attrs.get("mode").and_then(Value::as_str) else { return Ok(MODE) };
+fn mode_attr(attrs: &Members) -> Result<u32, ProviderError> {
+    let Some(given) = attrs.get("mode").and_then(Value::as_str) else { return Ok(DEFAULT_MODE) };
     let mode = u32::from_str_radix(given, 8).ok().filter(|mode| *mode <= 0o777);
-    mode.ok_or_else(|| refused("`mode` must be octal, from 0000 to 0777"))
+    mode.ok_or_else(|| validation_error("`mode` must be octal, from 0000 to 0777"))
 }
 
-fn copies(attrs: &Members, name: &str) -> Result<u64, ProviderError> {
+fn count_attr(attrs: &Members, name: &str) -> Result<u64, ProviderError> {
     let given = attrs.get(name).and_then(Value::as_number).and_then(Number::as_u64);
-    let error = || refused(format!("`{name}` must be a whole number, at most {MOST_COPIES}"));
-    given.filter(|copies| *copies <= MOST_COPIES).ok_or_else(error)
+    let error = || validation_error(format!("`{name}` must be a whole number, at most {MAX_COPIES}"));
+    given.filter(|copies| *copies <= MAX_COPIES).ok_or_else(error)
 }
 
 fn write(root: &Path, path: &str, content: &str, mode: u32) -> Result<Executed, ProviderError> {
-    let place = FileLocation::open(root, path, true)?;
-    let before = place.read()?;
+    let location = FileLocation::open(root, path, true)?;
+    let before = location.read()?;
     let changed = before.as_ref().is_none_or(|found| found.content != content || found.mode != mode);
 
     if changed {
-        place.write(content, mode)?;
+        location.write(content, mode)?;
     }
 
     let undo = match before {
-        Some(found) => restore(path, &found),
-        None => call("remove", [("path", path.into())]),
+        Some(found) => restore_invocation(path, &found),
+        None => invocation("remove", [("path", path.into())]),
     };
 
-    Ok(done(&place, changed, undo))
+    Ok(executed(&location, changed, undo))
 }
 
 fn remove(root: &Path, path: &str) -> Result<Executed, ProviderError> {
-    let place = FileLocation::open(root, path, false)?;
-    let found = place.read()?.ok_or_else(|| absent(path))?;
+    let location = FileLocation::open(root, path, false)?;
+    let found = location.read()?.ok_or_else(|| not_found(path))?;
 
-    place.remove()?;
-    Ok(Executed { outputs: Members::new(), undo: Some(restore(path, &found)) })
+    location.remove()?;
+    Ok(Executed { outputs: Members::new(), undo: Some(restore_invocation(path, &found)) })
 }
 
-/// Whether this line of a file, with its line break, has this text.
-fn is_line(known: &str, line: &str) -> bool {
-    known.strip_suffix('\n').unwrap_or(known) == line
+fn line_equals(file_line: &str, line: &str) -> bool {
+    file_line.strip_suffix('\n').unwrap_or(file_line) == line
 }
 
 fn line_add(
@@ -149,68 +147,71 @@ fn line_add(
     count: u64,
     is_repeated: bool,
 ) -> Result<Executed, ProviderError> {
-    let place = FileLocation::open(root, path, true)?;
-    let found = place.read()?.unwrap_or(PreviousFile { content: String::new(), mode: MODE });
-    let before = found.content.split_inclusive('\n').filter(|known| is_line(known, line)).count() as u64;
+    let location = FileLocation::open(root, path, true)?;
+    let found = location.read()?.unwrap_or(PreviousFile { content: String::new(), mode: DEFAULT_MODE });
+    let before =
+        found.content.split_inclusive('\n').filter(|file_line| line_equals(file_line, line)).count() as u64;
 
     if before < count {
         let gap = if found.content.is_empty() || found.content.ends_with('\n') { "" } else { "\n" };
         let added: String = (before..count).flat_map(|_| [line, "\n"]).collect();
-        place.write(&format!("{}{gap}{added}", found.content), found.mode)?;
+        location.write(&format!("{}{gap}{added}", found.content), found.mode)?;
     }
 
     // The undo keeps the copies that were there before. But an earlier attempt of this call, whose answer was
     // lost, may have added the last one.
     let keep = if is_repeated && before == count { before.saturating_sub(1) } else { before };
     let undo = [("path", path.into()), ("line", line.into()), ("keep", keep.into())];
-    Ok(done(&place, before < count, call("line_remove", undo)))
+    Ok(executed(&location, before < count, invocation("line_remove", undo)))
 }
 
 fn line_remove(root: &Path, path: &str, line: &str, keep: u64) -> Result<Executed, ProviderError> {
-    let place = FileLocation::open(root, path, false)?;
-    let found = place.read()?.ok_or_else(|| absent(path))?;
+    let location = FileLocation::open(root, path, false)?;
+    let found = location.read()?.ok_or_else(|| not_found(path))?;
 
     let mut before = 0;
-    let stays = |known: &&str| {
-        let is_copy = is_line(known, line);
+    let is_kept = |file_line: &&str| {
+        let is_copy = line_equals(file_line, line);
         before += u64::from(is_copy);
         !is_copy || before <= keep
     };
-    let kept: String = found.content.split_inclusive('\n').filter(stays).collect();
+    let kept: String = found.content.split_inclusive('\n').filter(is_kept).collect();
 
     if before <= keep {
         let message = format!("{path} does not contain this line, or contains no more copies than `keep`");
         return Err(ProviderError::new(ErrorCode::NotFound, message));
     }
 
-    place.write(&kept, found.mode)?;
-    let undo = call("line_add", [("path", path.into()), ("line", line.into()), ("count", before.into())]);
+    location.write(&kept, found.mode)?;
+    let undo =
+        invocation("line_add", [("path", path.into()), ("line", line.into()), ("count", before.into())]);
     Ok(Executed { outputs: Members::new(), undo: Some(undo) })
 }
 
-fn done(place: &FileLocation, changed: bool, undo: Invocation) -> Executed {
-    let path = place.path.display().to_string();
+fn executed(location: &FileLocation, changed: bool, undo: Invocation) -> Executed {
+    let path = location.path.display().to_string();
     let outputs = members([("changed", changed.into()), ("path", path.as_str().into())]);
     Executed { outputs, undo: Some(undo) }
 }
 
-fn restore(path: &str, found: &PreviousFile) -> Invocation {
+fn restore_invocation(path: &str, found: &PreviousFile) -> Invocation {
     let mode = format!("{:04o}", found.mode);
     let content = found.content.as_str().into();
-    call("write", [("path", path.into()), ("content", content), ("mode", mode.as_str().into())])
+    invocation("write", [("path", path.into()), ("content", content), ("mode", mode.as_str().into())])
 }
 
-fn call<const N: usize>(action: &str, attrs: [(&str, Value); N]) -> Invocation {
+fn invocation<const N: usize>(action: &str, attrs: [(&str, Value); N]) -> Invocation {
     Invocation { action: action.to_owned(), attrs: members(attrs) }
 }
 
-fn absent(path: &str) -> ProviderError {
+fn not_found(path: &str) -> ProviderError {
     ProviderError::new(ErrorCode::NotFound, format!("{path} does not exist"))
 }
 
 /// The largest accepted file, in bytes. The limit exists because the old content becomes part of the undo.
 const MAX_SIZE: u64 = 1024 * 1024;
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags =
+    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// The location of a file that may not exist: its opened directory and its name.
 struct FileLocation {
@@ -226,34 +227,33 @@ struct PreviousFile {
 }
 
 impl FileLocation {
-    /// Opens the directory of this path. Missing directories are created if `make` is true, otherwise they are an
-    /// error.
-    fn open(root: &Path, path: &str, make: bool) -> Result<FileLocation, ProviderError> {
+    fn open(root: &Path, path: &str, create_directories: bool) -> Result<FileLocation, ProviderError> {
         let mut names = Vec::new();
         for component in Path::new(path).components() {
             match component.as_os_str().to_str().filter(|_| matches!(component, Component::Normal(_))) {
                 Some(name) => names.push(name),
                 None => {
-                    return Err(refused(format!(
+                    return Err(validation_error(format!(
                         "`path`: {path:?} must be a relative path inside `root`, without `..`"
                     )));
                 }
             }
         }
 
-        let Some(name) = names.pop() else { return Err(refused("`path` has no file name")) };
+        let Some(name) = names.pop() else { return Err(validation_error("`path` has no file name")) };
 
-        // The root itself may be a symbolic link, because the site has configured it.
-        let mut folder = open(root, FOLDER.difference(OFlags::NOFOLLOW), Mode::empty())
-            .map_err(|error| failed(path, error))?;
+        // The root itself may be a symbolic link, because the operator has configured it.
+        let mut folder = open(root, DIRECTORY_FLAGS.difference(OFlags::NOFOLLOW), Mode::empty())
+            .map_err(|error| errno_failure(path, error))?;
         for name in names {
-            if make {
+            if create_directories {
                 match mkdirat(&folder, name, Mode::from_raw_mode(0o755)) {
                     Ok(()) | Err(Errno::EXIST) => {}
-                    Err(error) => return Err(failed(path, error)),
+                    Err(error) => return Err(errno_failure(path, error)),
                 }
             }
-            folder = openat(&folder, name, FOLDER, Mode::empty()).map_err(|error| failed(path, error))?;
+            folder = openat(&folder, name, DIRECTORY_FLAGS, Mode::empty())
+                .map_err(|error| errno_failure(path, error))?;
         }
 
         Ok(FileLocation { folder, name: name.to_owned(), path: root.join(path) })
@@ -266,10 +266,10 @@ impl FileLocation {
         let file = match openat(&self.folder, self.name.as_str(), flags, Mode::empty()) {
             Ok(file) => file,
             Err(Errno::NOENT) => return Ok(None),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) => return Err(self.errno_failure(error)),
         };
 
-        let found = fstat(&file).map_err(|error| self.failed(error))?;
+        let found = fstat(&file).map_err(|error| self.errno_failure(error))?;
         let conflict = |what: &str| {
             let message = format!("{} {what}; the file was not changed", self.path.display());
             ProviderError::new(ErrorCode::Conflict, message)
@@ -282,7 +282,7 @@ impl FileLocation {
         let read = File::from(file).take(MAX_SIZE + 1).read_to_string(&mut content);
         read.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => conflict("is not a text file"),
-            _ => self.broken(&error),
+            _ => self.io_failure(&error),
         })?;
 
         if content.len() as u64 > MAX_SIZE {
@@ -298,7 +298,7 @@ impl FileLocation {
             format!(".{}.{}", self.name.chars().take(100).collect::<String>(), uuid::Uuid::new_v4().simple());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = openat(&self.folder, temporary.as_str(), flags, Mode::from_raw_mode(0o600));
-        let mut file = File::from(opened.map_err(|error| self.failed(error))?);
+        let mut file = File::from(opened.map_err(|error| self.errno_failure(error))?);
 
         let written = file
             .write_all(content.as_bytes())
@@ -309,32 +309,32 @@ impl FileLocation {
         if let Err(error) = written {
             // If this fails too, the temporary file is left behind.
             let _ = unlinkat(&self.folder, temporary.as_str(), AtFlags::empty());
-            return Err(self.broken(&error));
+            return Err(self.io_failure(&error));
         }
 
-        fsync(&self.folder).map_err(|error| self.failed(error))
+        fsync(&self.folder).map_err(|error| self.errno_failure(error))
     }
 
     fn remove(&self) -> Result<(), ProviderError> {
-        unlinkat(&self.folder, self.name.as_str(), AtFlags::empty()).map_err(|error| self.failed(error))?;
-        fsync(&self.folder).map_err(|error| self.failed(error))
+        unlinkat(&self.folder, self.name.as_str(), AtFlags::empty())
+            .map_err(|error| self.errno_failure(error))?;
+        fsync(&self.folder).map_err(|error| self.errno_failure(error))
     }
 
-    fn failed(&self, error: Errno) -> ProviderError {
-        failed(&self.path.display().to_string(), error)
+    fn errno_failure(&self, error: Errno) -> ProviderError {
+        errno_failure(&self.path.display().to_string(), error)
     }
 
-    fn broken(&self, error: &io::Error) -> ProviderError {
+    fn io_failure(&self, error: &io::Error) -> ProviderError {
         ProviderError::new(ErrorCode::ExecuteFailed, format!("{}: {error}", self.path.display()))
     }
 }
 
-/// An invalid request. Nothing was done.
-fn refused(message: impl Into<String>) -> ProviderError {
+fn validation_error(message: impl Into<String>) -> ProviderError {
     ProviderError::new(ErrorCode::ValidationFailed, message)
 }
 
-fn failed(path: &str, error: Errno) -> ProviderError {
+fn errno_failure(path: &str, error: Errno) -> ProviderError {
     let code = match error {
         Errno::ACCESS | Errno::PERM | Errno::ROFS => ErrorCode::Denied,
         Errno::NOENT => ErrorCode::NotFound,

@@ -106,7 +106,7 @@ impl Builtin {
 
         let logged = async {
             while let Some(line) = lines.recv().await {
-                // Nobody may read the log any more.
+                // This fails if nobody reads the log any more.
                 let _ = stderr.write_all(format!("{line}\n").as_bytes()).await;
                 let _ = stderr.flush().await;
             }
@@ -142,8 +142,7 @@ pub trait AsyncProvider {
     ) -> impl Future<Output = Result<Executed, ProviderError>>;
 }
 
-/// A finished action with its request.
-type Ended = (CallId, String, UndoRequest, Result<Executed, ProviderError>);
+type FinishedCall = (CallId, String, UndoRequest, Result<Executed, ProviderError>);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -170,7 +169,7 @@ pub async fn serve(
     let mut lines = Lines::new(Limits::PROVIDER.max_bytes, Overlong::Refuse);
     let mut chunk = vec![0; CHUNK];
     let mut running = FuturesUnordered::new();
-    let mut stops: HashMap<_, CancellationToken> = HashMap::new();
+    let mut cancel_tokens: HashMap<_, CancellationToken> = HashMap::new();
 
     loop {
         tokio::select! {
@@ -184,7 +183,7 @@ pub async fn serve(
                 lines.push(chunk.get(..read).unwrap_or_default());
             }
             Some(ended) = running.next() => {
-                stops.remove(&reply(&mut output, &responder, ended).await?);
+                cancel_tokens.remove(&reply(&mut output, &responder, ended).await?);
             }
         }
 
@@ -194,10 +193,10 @@ pub async fn serve(
                 HostMessage::Answered(frame) => send(&mut output, &frame).await?,
                 HostMessage::Shutdown(frame) => {
                     // Cancelled actions must still be answered, and end soon.
-                    while stops.values().any(CancellationToken::is_cancelled)
+                    while cancel_tokens.values().any(CancellationToken::is_cancelled)
                         && let Some(ended) = running.next().await
                     {
-                        stops.remove(&reply(&mut output, &responder, ended).await?);
+                        cancel_tokens.remove(&reply(&mut output, &responder, ended).await?);
                     }
                     return Ok(send(&mut output, &frame).await?);
                 }
@@ -207,13 +206,13 @@ pub async fn serve(
                 }
                 HostMessage::Execute(id, call) => {
                     let stop = CancellationToken::new();
-                    stops.insert(id, stop.clone());
+                    cancel_tokens.insert(id, stop.clone());
                     let (action, undo) = (call.action.clone(), call.undo);
                     let result = provider.execute(call, stop);
                     running.push(async move { (id, action, undo, result.await) });
                 }
                 HostMessage::Cancel(id) => {
-                    if let Some(stop) = stops.get(&id) {
+                    if let Some(stop) = cancel_tokens.get(&id) {
                         stop.cancel();
                     }
                 }
@@ -226,7 +225,7 @@ pub async fn serve(
 async fn reply(
     output: &mut (impl AsyncWrite + Unpin),
     responder: &Responder,
-    (id, action, undo, result): Ended,
+    (id, action, undo, result): FinishedCall,
 ) -> io::Result<CallId> {
     send(output, &responder.executed(id, &action, undo, result)).await?;
     Ok(id)
