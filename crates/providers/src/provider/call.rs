@@ -121,13 +121,12 @@ impl ProviderCall {
         self.action().filter(|_| self.extension().is_none()).unwrap_or(self.method())
     }
 
-    /// Whether no other call may run beside this one.
+    /// Whether this call must run alone.
     pub(super) fn is_exclusive(&self, schema: &Schema) -> bool {
         self.action().and_then(|action| schema.actions.get(action)).is_some_and(|action| action.exclusive)
     }
 
-    /// The timeout of the call. `None` means no timeout.
-    pub(super) fn limit(&self, session: &ProviderSession) -> Option<Duration> {
+    pub(super) fn effective_timeout(&self, session: &ProviderSession) -> Option<Duration> {
         let timeouts = &session.settings.timeouts;
         let declared = match &self.request {
             ProviderRequest::Execute(Execute { action, .. })
@@ -154,7 +153,7 @@ impl ProviderCall {
             return Err(CallError::refused(ErrorCode::UnknownMethod, message));
         }
 
-        let limit = self.limit(session);
+        let limit = self.effective_timeout(session);
         let call = match &self.request {
             ProviderRequest::Execute(execute) => {
                 let undo = if session.settings.compat.undo == UndoForm::Never {
@@ -162,7 +161,7 @@ impl ProviderCall {
                 } else {
                     execute.undo
                 };
-                Call::Execute(Execute { undo, ..session.checked(execute, limit)? })
+                Call::Execute(Execute { undo, ..session.check_execute(execute, limit)? })
             }
             ProviderRequest::ExecuteJson(action) => return session.encode_json_action(id, action, limit),
             ProviderRequest::Lookup(key) => Call::Lookup { key: key.clone() },
@@ -178,7 +177,7 @@ impl ProviderCall {
 
     /// Reads the reply, registers secrets in it for masking, and adds tolerated problems to `warnings`. An
     /// error with outcome unknown means that the reply doesn't fit the request.
-    pub(super) fn read(
+    pub(super) fn read_reply(
         &self,
         body: Body,
         session: &ProviderSession,
@@ -258,7 +257,6 @@ impl CallError {
         Self::new(CallOutcome::NotSent, ProviderError::new(code, message))
     }
 
-    /// The caller has cancelled the call in time.
     pub(super) fn cancelled() -> Self {
         Self::refused(ErrorCode::Cancelled, "the provider call was canceled before it was sent")
     }

@@ -37,7 +37,7 @@ const MAX_WARNINGS: usize = 32;
 /// For frames without values from users, which are always sent.
 pub(crate) const ANY_SIZE: Limits = Limits { max_bytes: usize::MAX, ..Limits::PROVIDER };
 
-/// What is known about a process. [`Connection::until`] waits for a change.
+/// What is known about a process. [`Connection::wait_until`] waits for a change.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionStatus {
     pub phase: Phase,
@@ -45,16 +45,16 @@ pub(super) struct ConnectionStatus {
     pub open: usize,
     /// The open call may not run beside another one.
     pub is_exclusive: bool,
-    /// A ping is not answered yet. The provider counts it as a call.
-    pub is_pinged: bool,
-    /// It is to make way for a new process when its open calls have ended.
+    /// The provider counts an unanswered ping as a call.
+    pub awaits_ping_reply: bool,
+    /// A new process replaces this one when its open calls have ended.
     pub is_outdated: bool,
     /// It broke the protocol, so its output can't be trusted any more.
     pub fault: Option<CallError>,
     /// It no longer reads its input. It may still answer calls that it has received.
-    pub input_gone: bool,
-    pub output_closed: bool,
-    pub errors_closed: bool,
+    pub input_closed: bool,
+    pub stdout_closed: bool,
+    pub stderr_closed: bool,
     /// How it ended, such as `exited with status 3`.
     pub exited: Option<String>,
 }
@@ -141,11 +141,11 @@ impl Connection {
         self.status.borrow()
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut ConnectionStatus)) {
+    pub(super) fn update_status(&self, change: impl FnOnce(&mut ConnectionStatus)) {
         self.status.send_modify(change);
     }
 
-    pub(super) async fn until(&self, condition: impl FnMut(&ConnectionStatus) -> bool) {
+    pub(super) async fn wait_until(&self, condition: impl FnMut(&ConnectionStatus) -> bool) {
         // This can't fail, because we own the sender.
         let _ = self.status.subscribe().wait_for(condition).await;
     }
@@ -154,11 +154,10 @@ impl Connection {
         self.session.get().is_some_and(|session| session.has(extension))
     }
 
-    /// Whether another call may be sent.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn can_accept_call(&self) -> bool {
         let status = self.status();
-        let most = self.session.get().map_or(0, ProviderSession::max_in_flight);
-        status.phase == Phase::Ready && status.open + usize::from(status.is_pinged) < most
+        let max_in_flight = self.session.get().map_or(0, ProviderSession::max_in_flight);
+        status.phase == Phase::Ready && status.open + usize::from(status.awaits_ping_reply) < max_in_flight
     }
 
     pub(super) fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
@@ -169,8 +168,8 @@ impl Connection {
     pub(super) fn warn(&self, warnings: impl IntoIterator<Item = impl ToString>) {
         for warning in warnings {
             let text = warning.to_string();
-            let mut known = self.warnings.borrow_mut();
-            if known.len() < MAX_WARNINGS && known.insert(text.clone()) {
+            let mut logged = self.warnings.borrow_mut();
+            if logged.len() < MAX_WARNINGS && logged.insert(text.clone()) {
                 self.parts.report(ProviderEvent::Warning(self.number, self.parts.masks.text(&text)));
             }
         }
@@ -178,11 +177,11 @@ impl Connection {
 
     /// Masks secrets in an error, and adds the last lines on standard error if they may explain it. The error of
     /// a call that is `about` a server only gets the lines about that server.
-    pub(super) fn explained(&self, error: CallError, about: Option<&str>) -> CallError {
+    pub(super) fn mask_and_explain(&self, error: CallError, about: Option<&str>) -> CallError {
         let masks = &self.parts.masks;
-        let mut error = error.with_texts(|text| masks.shown(text));
+        let mut error = error.with_texts(|text| masks.text_truncated(text));
         for diagnostic in &mut error.error.more.diagnostics {
-            diagnostic.message = masks.shown(&diagnostic.message);
+            diagnostic.message = masks.text_truncated(&diagnostic.message);
         }
 
         let is_explained_by_log = matches!(
@@ -197,7 +196,7 @@ impl Connection {
             )
         );
         if is_explained_by_log || about.is_some() || error.outcome == CallOutcome::NotSent {
-            error.stderr = self.stderr.borrow().tail(about);
+            error.stderr = self.stderr.borrow().last_lines(about);
         }
 
         error
@@ -223,7 +222,7 @@ impl Connection {
         // The outcome describes a caller's call, and a request of the host has sent none.
         let timed_out = |what: &str| self.error(CallOutcome::NotSent, HostCode::Timeout, what);
         if written == FrameWritten::Blocked {
-            return Err(timed_out(&self.unread()));
+            return Err(timed_out(&self.blocked_write_message()));
         }
 
         let reply = timeout(limit, replied).await.ok().and_then(Result::ok);
@@ -246,31 +245,29 @@ impl Connection {
     }
 
     /// Lets the process finish its open calls and shut down. An idle one ends before its replacement starts.
-    pub(crate) fn outdate(&self) {
+    pub(crate) fn mark_outdated(&self) {
         let is_idle = self.status().open == 0;
         self.leave_ready(if is_idle {
             Phase::Ending
         } else {
             Phase::Retired("the provider is being reloaded".to_owned())
         });
-        self.change(|status| status.is_outdated = true);
+        self.update_status(|status| status.is_outdated = true);
     }
 
-    /// Why it has to be replaced, if it does.
-    pub(crate) fn why_retired(&self) -> Option<String> {
+    pub(crate) fn retire_reason(&self) -> Option<String> {
         match &self.status().phase {
             Phase::Retired(why) => Some(why.clone()),
             Phase::Starting | Phase::Ready | Phase::Ending => None,
         }
     }
 
-    /// Gives the process no new calls, because it ends.
-    pub(crate) fn stop_calls(&self) {
+    pub(crate) fn stop_accepting_calls(&self) {
         self.leave_ready(Phase::Ending);
     }
 
     fn leave_ready(&self, next: Phase) {
-        self.change(|status| {
+        self.update_status(|status| {
             if status.phase == Phase::Ready {
                 status.phase = next;
             }
@@ -297,7 +294,7 @@ impl Connection {
         if let PendingReply::Call(open) = &pending
             && let Some(about) = &open.call.about
         {
-            self.stderr.borrow_mut().forget(about);
+            self.stderr.borrow_mut().forget_lines_about(about);
         }
 
         if let Some(all) = self.pending.borrow_mut().as_mut() {
@@ -305,13 +302,13 @@ impl Connection {
         }
     }
 
-    pub(super) fn forget(&self, id: CallId) {
+    pub(super) fn forget_request(&self, id: CallId) {
         if let Some(pending) = self.pending.borrow_mut().as_mut() {
             pending.remove(&id);
         }
     }
 
-    fn unread(&self) -> String {
+    fn blocked_write_message(&self) -> String {
         format!("did not read its standard input for {}", rounded(self.parts.settings.timeouts.write))
     }
 
@@ -348,16 +345,16 @@ impl Connection {
             return FrameWritten::Something;
         }
 
-        let is_untouched = rest.len() == frame.len();
+        let wrote_nothing = rest.len() == frame.len();
         *input = None;
         if written.is_err() {
-            self.retire(&self.unread());
+            self.retire(&self.blocked_write_message());
             return FrameWritten::Blocked;
         }
 
-        self.stop_calls();
-        self.change(|status| status.input_gone = true);
-        if is_untouched { FrameWritten::Nothing } else { FrameWritten::Something }
+        self.stop_accepting_calls();
+        self.update_status(|status| status.input_closed = true);
+        if wrote_nothing { FrameWritten::Nothing } else { FrameWritten::Something }
     }
 
     /// Attributes the next lines on standard error to the open call, if there is exactly one.
@@ -367,12 +364,12 @@ impl Connection {
             PendingReply::Call(open) if !open.reply.is_closed() => Some(&open.call),
             _ => None,
         });
-        let only = calls.next().filter(|_| calls.next().is_none());
-        self.stderr.borrow_mut().attribute_to(only.and_then(|call| call.about.clone()));
+        let only_call = calls.next().filter(|_| calls.next().is_none());
+        self.stderr.borrow_mut().attribute_to(only_call.and_then(|call| call.about.clone()));
     }
 
     /// Reads standard output until it ends or breaks the protocol.
-    pub(super) async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
+    pub(super) async fn read_stdout(&self, mut stdout: impl AsyncRead + Unpin) {
         let mut lines = Lines::new(self.parts.settings.max_frame_bytes, Overlong::Refuse);
         let mut chunk = vec![0; CHUNK];
 
@@ -388,9 +385,9 @@ impl Connection {
                     let what = format!("wrote a line of more than {limit} bytes (`max_frame_bytes`)");
                     self.error(CallOutcome::Unknown, HostCode::FrameTooLarge, &what)
                 });
-                let result = result.and_then(|line| self.line(&line));
+                let result = result.and_then(|line| self.handle_line(&line));
                 if let Err(fault) = result {
-                    return self.change(|status| status.fault = Some(fault));
+                    return self.update_status(|status| status.fault = Some(fault));
                 }
             }
         }
@@ -399,27 +396,27 @@ impl Connection {
         // writing.
         if let Some(Ok(rest)) = lines.finish()
             && decode(&rest, &self.parts.settings.limits()).is_ok()
-            && let Err(fault) = self.line(&rest)
+            && let Err(fault) = self.handle_line(&rest)
         {
-            self.change(|status| status.fault = Some(fault));
+            self.update_status(|status| status.fault = Some(fault));
         }
 
-        self.change(|status| status.output_closed = true);
+        self.update_status(|status| status.stdout_closed = true);
     }
 
-    fn line(&self, line: &[u8]) -> Result<(), CallError> {
+    fn handle_line(&self, line: &[u8]) -> Result<(), CallError> {
         if self.pending.borrow().is_none() {
             return Ok(());
         }
 
-        let result = self.frame(line);
+        let result = self.handle_frame(line);
         // Trace only now: reading the frame has registered the secrets that must be masked.
         self.parts.trace(self.number, false, line);
         self.parts.report(ProviderEvent::Transferred(line.len() as u64, 0));
         result
     }
 
-    fn frame(&self, line: &[u8]) -> Result<(), CallError> {
+    fn handle_frame(&self, line: &[u8]) -> Result<(), CallError> {
         let settings = &self.parts.settings;
         let logs_stray = settings.compat.stray_stdout == StrayStdout::Log;
         let decoded = match decode(line, &settings.limits()) {
@@ -439,9 +436,9 @@ impl Connection {
         self.warn(&decoded.warnings);
         match decoded.value {
             Frame::Blank => return Ok(()),
-            Frame::Reply(reply) => self.reply(reply, line)?,
-            Frame::Progress(progress) => self.progress(progress),
-            // A notification with an unknown method, of which `decoded.warnings` has told.
+            Frame::Reply(reply) => self.handle_reply(reply, line)?,
+            Frame::Progress(progress) => self.handle_progress(progress),
+            // A notification with an unknown method. `decoded.warnings` has reported it.
             Frame::Dropped => {}
         }
 
@@ -455,7 +452,7 @@ impl Connection {
         fault
     }
 
-    fn reply(&self, Reply { id, body }: Reply, line: &[u8]) -> Result<(), CallError> {
+    fn handle_reply(&self, Reply { id, body }: Reply, line: &[u8]) -> Result<(), CallError> {
         let pending = self.pending.borrow_mut().as_mut().and_then(|pending| pending.remove(&id));
         match (pending, self.session.get()) {
             (Some(PendingReply::Request(reply)), _) => {
@@ -468,10 +465,10 @@ impl Connection {
             }
             (Some(PendingReply::Call(open)), Some(session)) => {
                 let mut warnings = Vec::new();
-                let result = open.call.read(body, session, &mut warnings);
+                let result = open.call.read_reply(body, session, &mut warnings);
                 self.warn(warnings);
 
-                // `read` only gives this outcome if the reply doesn't fit the request, which breaks the
+                // `read_reply` only gives this outcome if the reply doesn't fit the request, which breaks the
                 // protocol.
                 if let Err(error) = &result
                     && error.outcome == CallOutcome::Unknown
@@ -497,7 +494,7 @@ impl Connection {
         Ok(())
     }
 
-    fn progress(&self, progress: Progress) {
+    fn handle_progress(&self, progress: Progress) {
         if !self.has(Extension::Progress) {
             return self.warn([Warning::Dropped { method: "`x/progress`".to_owned() }]);
         }
@@ -513,10 +510,9 @@ impl Connection {
         }
     }
 
-    /// Logs standard error until it ends.
-    pub(super) async fn log(&self, stderr: impl AsyncRead + Unpin) {
+    pub(super) async fn log_stderr(&self, stderr: impl AsyncRead + Unpin) {
         let say = |line: LogLine| self.parts.report(ProviderEvent::Log(self.number, line));
         read_log(stderr, &self.stderr, say).await;
-        self.change(|status| status.errors_closed = true);
+        self.update_status(|status| status.stderr_closed = true);
     }
 }

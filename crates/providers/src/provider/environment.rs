@@ -9,7 +9,7 @@ use quartermaster_common::{choices, section};
 use secrecy::{ExposeSecret as _, SecretString};
 
 /// The variables of [`Inherit::Clean`].
-const CLEAN: [&str; 17] = [
+const COMMON_VARIABLES: [&str; 17] = [
     "PATH",
     "HOME",
     "USER",
@@ -67,7 +67,7 @@ impl ProviderEnv {
     ) -> Vec<(OsString, OsString)> {
         let passes = |name: &OsStr| match self.mode {
             Inherit::All => true,
-            Inherit::Clean => is_listed(name, &CLEAN) || is_listed(name, &self.pass),
+            Inherit::Clean => is_listed(name, &COMMON_VARIABLES) || is_listed(name, &self.pass),
         };
         let is_removed = |name: &OsStr| {
             is_listed(name, &WITHHELD_VARIABLES)
@@ -80,7 +80,7 @@ impl ProviderEnv {
     }
 }
 
-pub(super) fn is_variable(name: &str) -> bool {
+pub(super) fn is_variable_name(name: &str) -> bool {
     name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
         && name.bytes().next().is_some_and(|b| !b.is_ascii_digit())
 }
@@ -90,7 +90,7 @@ pub(super) fn is_variable(name: &str) -> bool {
 pub fn check_variables(key: &str, names: &[String], faults: &mut Faults) {
     for (index, name) in names.iter().enumerate() {
         let key = format!("{key}[{index}]");
-        if name != "*" && !is_variable(name.strip_suffix('*').unwrap_or(name)) {
+        if name != "*" && !is_variable_name(name.strip_suffix('*').unwrap_or(name)) {
             let help = "use a name such as TZ, a prefix such as SITE_*, or * for all variables";
             faults.error(&key, format!("{name:?} is not a valid variable name"), help);
         } else if is_listed(name.as_ref(), &WITHHELD_VARIABLES) {

@@ -74,7 +74,7 @@ impl ProviderEvent {
     }
 }
 
-/// Logs a line of a process. A line about a server gets it as its component.
+/// A line about a server has the server's name as its component.
 fn log_line(provider: &str, process: ProcessId, line: &LogLine) {
     macro_rules! log {
         ($level:ident) => {
@@ -153,16 +153,16 @@ const CHUNK: usize = 64 * 1024;
 /// The longest line, in bytes; longer ones are split.
 // limit: a message from a provider: log lines are split at {bytes}
 const MAX_LINE: usize = 64 * 1024;
-/// Maximum number of lines logged per second.
-const MAX_RATE: u32 = 1_000;
+const MAX_LINES_PER_SECOND: u32 = 1_000;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of recent lines kept for errors.
 const TAIL: usize = 40;
-/// The longest kept line, in characters. Errors show less, so that they can mask a secret at the end of that part.
-const TAIL_LINE: usize = 2048;
+/// In characters. Errors show a shorter part, so that a secret that crosses the end of that part can still be
+/// masked.
+const MAX_TAIL_LINE: usize = 2048;
 
 /// If a line is a JSON object, this member names the host it is about.
-const HOST: &str = "host";
+const HOST_FIELD: &str = "host";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
@@ -175,32 +175,34 @@ pub struct LogLine {
     pub dropped: u64,
 }
 
-/// Reads standard error until it ends, and calls `say` with each line to log.
+/// Reads standard error until it ends, and calls `emit` with each line to log.
 pub(crate) async fn read_log(
     mut pipe: impl AsyncRead + Unpin,
     stderr: &RefCell<Stderr>,
-    mut say: impl FnMut(LogLine),
+    mut emit: impl FnMut(LogLine),
 ) {
     let now = || tokio::time::Instant::now().into_std();
     let mut chunk = vec![0; CHUNK];
     loop {
-        let due = stderr.borrow().due();
+        let drop_report_time = stderr.borrow().drop_report_time();
         // If lines were dropped and nothing follows, the number of dropped lines must still be logged.
-        let read = match due {
-            Some(due) => tokio::time::timeout_at(due.into(), pipe.read(&mut chunk)).await,
+        let read = match drop_report_time {
+            Some(drop_report_time) => {
+                tokio::time::timeout_at(drop_report_time.into(), pipe.read(&mut chunk)).await
+            }
             None => Ok(pipe.read(&mut chunk).await),
         };
 
         let Ok(read) = read else {
-            stderr.borrow_mut().tick(now(), &mut say);
+            stderr.borrow_mut().report_dropped_if_due(now(), &mut emit);
             continue;
         };
 
         let bytes = chunk.get(..read.unwrap_or(0)).unwrap_or_default();
         if bytes.is_empty() {
-            return stderr.borrow_mut().finish(now(), &mut say);
+            return stderr.borrow_mut().finish(now(), &mut emit);
         }
-        stderr.borrow_mut().push(bytes, now(), &mut say);
+        stderr.borrow_mut().push(bytes, now(), &mut emit);
 
         // Heavy output must not keep other futures from running.
         tokio::task::yield_now().await;
@@ -218,13 +220,12 @@ pub(super) struct Stderr {
     tail: VecDeque<(Option<Arc<str>>, String)>,
     /// What the only open call is for, such as a server's name.
     about: Option<Arc<str>>,
-    /// The last bytes have not ended their line.
-    is_in_line: bool,
-    /// That line has begun before `about` changed.
+    has_partial_line: bool,
+    /// The partial line began before `about` changed.
     is_line_mixed: bool,
-    /// The start of the second whose lines `in_second` counts for the rate limit.
-    second: Option<Instant>,
-    in_second: u32,
+    /// The start of the second in which lines are counted for the rate limit.
+    window_start: Option<Instant>,
+    lines_in_window: u32,
     dropped: u64,
 }
 
@@ -237,67 +238,67 @@ impl Stderr {
             prefix: format!("[{provider}] "),
             tail: VecDeque::new(),
             about: None,
-            is_in_line: false,
+            has_partial_line: false,
             is_line_mixed: false,
-            second: None,
-            in_second: 0,
+            window_start: None,
+            lines_in_window: 0,
             dropped: 0,
         }
     }
 
-    /// Handles the next bytes; calls `say` with each line to log.
-    fn push(&mut self, bytes: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
+    /// Handles the next bytes; calls `emit` with each line to log.
+    fn push(&mut self, bytes: &[u8], now: Instant, emit: &mut impl FnMut(LogLine)) {
         self.lines.push(bytes);
-        self.is_in_line = !bytes.ends_with(b"\n");
+        self.has_partial_line = !bytes.ends_with(b"\n");
         while let Some(Ok(line)) = self.lines.next_line() {
-            self.line(&line, now, say);
+            self.handle_line(&line, now, emit);
         }
     }
 
     /// When to report dropped lines, even if no more output follows.
-    fn due(&self) -> Option<Instant> {
-        self.second.filter(|_| self.dropped > 0).and_then(|second| second.checked_add(SECOND))
+    fn drop_report_time(&self) -> Option<Instant> {
+        self.window_start
+            .filter(|_| self.dropped > 0)
+            .and_then(|window_start| window_start.checked_add(SECOND))
     }
 
-    /// Reports dropped lines once their second is over.
-    fn tick(&mut self, now: Instant, say: &mut impl FnMut(LogLine)) {
-        if self.due().is_some_and(|due| now >= due) {
-            self.report_dropped(say);
+    fn report_dropped_if_due(&mut self, now: Instant, emit: &mut impl FnMut(LogLine)) {
+        if self.drop_report_time().is_some_and(|drop_report_time| now >= drop_report_time) {
+            self.report_dropped(emit);
         }
     }
 
     /// Handles the end of the stream.
-    fn finish(&mut self, now: Instant, say: &mut impl FnMut(LogLine)) {
+    fn finish(&mut self, now: Instant, emit: &mut impl FnMut(LogLine)) {
         while let Some(Ok(line)) = self.lines.finish() {
-            self.line(&line, now, say);
+            self.handle_line(&line, now, emit);
         }
-        self.report_dropped(say);
+        self.report_dropped(emit);
     }
 
     /// Says what the next lines are about, unless they say so themselves.
     pub(crate) fn attribute_to(&mut self, about: Option<Arc<str>>) {
-        self.is_line_mixed |= self.is_in_line && about != self.about;
+        self.is_line_mixed |= self.has_partial_line && about != self.about;
         self.about = about;
     }
 
-    /// Drops the kept lines of earlier calls about this subject.
-    pub(super) fn forget(&mut self, subject: &str) {
+    pub(super) fn forget_lines_about(&mut self, subject: &str) {
         self.tail.retain(|(about, _)| about.as_deref() != Some(subject));
     }
 
     /// The last lines, or with a subject those that are known to be about it.
-    pub(super) fn tail(&self, subject: Option<&str>) -> Vec<String> {
+    pub(super) fn last_lines(&self, subject: Option<&str>) -> Vec<String> {
         let lines = self.tail.iter().filter(|(about, _)| subject.is_none() || about.as_deref() == subject);
         lines.map(|(_, text)| text.clone()).collect()
     }
 
-    fn line(&mut self, line: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
+    fn handle_line(&mut self, line: &[u8], now: Instant, emit: &mut impl FnMut(LogLine)) {
         let event = self.reader.read(line);
         let mut text = event.message;
 
-        let about = event.fields.get(HOST).and_then(Value::as_str);
+        let about = event.fields.get(HOST_FIELD).and_then(Value::as_str);
         let about = about.map(|about| Arc::from(printable(self.masks.text(about).as_bytes())));
-        for (name, value) in event.fields.iter().filter(|(name, _)| *name != HOST || about.is_none()) {
+        for (name, value) in event.fields.iter().filter(|(name, _)| *name != HOST_FIELD || about.is_none()) {
             let value = value.as_str().map_or_else(|| Value::to_json(value), str::to_owned);
             text = format!("{text} {name}={value}");
         }
@@ -314,28 +315,30 @@ impl Stderr {
         if self.tail.len() == TAIL {
             self.tail.pop_front();
         }
-        self.tail.push_back((about.clone(), text.chars().take(TAIL_LINE).collect()));
+        self.tail.push_back((about.clone(), text.chars().take(MAX_TAIL_LINE).collect()));
 
-        let fresh = self.second.is_none_or(|second| now.saturating_duration_since(second) >= SECOND);
-        if fresh {
-            self.second = Some(now);
-            self.in_second = 0;
-            self.report_dropped(say);
+        let is_new_window = self
+            .window_start
+            .is_none_or(|window_start| now.saturating_duration_since(window_start) >= SECOND);
+        if is_new_window {
+            self.window_start = Some(now);
+            self.lines_in_window = 0;
+            self.report_dropped(emit);
         }
 
-        self.in_second += 1;
-        if self.in_second > MAX_RATE {
+        self.lines_in_window += 1;
+        if self.lines_in_window > MAX_LINES_PER_SECOND {
             self.dropped += 1;
         } else {
-            say(LogLine { level: event.level, text, about, dropped: 0 });
+            emit(LogLine { level: event.level, text, about, dropped: 0 });
         }
     }
 
-    fn report_dropped(&mut self, say: &mut impl FnMut(LogLine)) {
+    fn report_dropped(&mut self, emit: &mut impl FnMut(LogLine)) {
         if self.dropped > 0 {
             let dropped = std::mem::take(&mut self.dropped);
             let text = format!("{}… {dropped} more lines not logged", self.prefix);
-            say(LogLine { level: Level::Warn, text, about: self.about.clone(), dropped });
+            emit(LogLine { level: Level::Warn, text, about: self.about.clone(), dropped });
         }
     }
 }

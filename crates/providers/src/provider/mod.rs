@@ -81,12 +81,12 @@ pub struct ProviderHandle {
 struct CancelOnDrop<'a> {
     runner: &'a actix::Addr<ProviderRunner>,
     cancel: CancellationToken,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_finished {
             self.cancel.cancel();
             self.runner.do_send(RunnerCommand::CallCancelled);
         }
@@ -153,7 +153,7 @@ impl ProviderHandle {
         let (sender, receiver) = oneshot::channel();
         runner.do_send(RunnerCommand::Start(sender));
         let schema = self.slot.answer_of(&runner, receiver).await;
-        schema.unwrap_or_else(|| Err(self.lost(CallOutcome::NotSent)))
+        schema.unwrap_or_else(|| Err(self.runner_failed(CallOutcome::NotSent)))
     }
 
     /// Makes a call and waits for its result. Dropping the future cancels the call.
@@ -180,7 +180,7 @@ impl ProviderHandle {
         let (answer, answered) = oneshot::channel();
         runner.do_send(RunnerCommand::Call(QueuedCall::new(call, progress, answer, cancel.clone())));
 
-        let mut guard = CancelOnDrop { runner: &runner, cancel: cancel.clone(), is_over: false };
+        let mut guard = CancelOnDrop { runner: &runner, cancel: cancel.clone(), is_finished: false };
         let mut answered = std::pin::pin!(self.slot.answer_of(&runner, answered));
         let result = tokio::select! {
             result = &mut answered => result,
@@ -191,14 +191,14 @@ impl ProviderHandle {
             }
         };
 
-        guard.is_over = true;
+        guard.is_finished = true;
         // Without a result the runner has died, perhaps after it sent the call.
-        result.unwrap_or_else(|| Err(self.lost(CallOutcome::Unknown)))
+        result.unwrap_or_else(|| Err(self.runner_failed(CallOutcome::Unknown)))
     }
 
     pub async fn execute(&self, action: &str, attrs: Members) -> Result<Executed, CallError> {
         let answer = self.call(ProviderCall::execute(action, attrs), None).await?;
-        answer.executed().ok_or_else(|| self.lost(CallOutcome::Unknown))
+        answer.executed().ok_or_else(|| self.runner_failed(CallOutcome::Unknown))
     }
 
     /// Ends all processes for good. Rejects queued calls at once; open calls have `drain` to finish.
@@ -224,7 +224,7 @@ impl ProviderHandle {
         CallError::host(CallOutcome::NotSent, HostCode::Closed, message)
     }
 
-    fn lost(&self, outcome: CallOutcome) -> CallError {
+    fn runner_failed(&self, outcome: CallOutcome) -> CallError {
         let message = format!(
             "provider `{}`: the internal component that runs the provider failed during the \
             call",
@@ -241,11 +241,11 @@ pub struct ProviderParts {
     orphans: Orphans,
     /// The secrets to hide in logs, errors and traces.
     masks: Masks,
-    record: ProviderSink,
+    event_sink: ProviderSink,
     trace: Option<TraceSink>,
     created: Instant,
     snapshot: Mutex<ProviderSnapshot>,
-    /// A copy of the present runner's.
+    /// A copy of the current runner's schema.
     schema: Mutex<Option<Arc<Schema>>>,
     code: LoadedCode,
     /// Why the latest reload has kept the old processes.
@@ -259,13 +259,13 @@ impl fmt::Debug for ProviderParts {
 }
 
 impl settings::ProviderSettings {
-    pub fn into_parts(self, record: ProviderSink, orphans: Orphans) -> ProviderParts {
+    pub fn into_parts(self, event_sink: ProviderSink, orphans: Orphans) -> ProviderParts {
         ProviderParts {
             code: LoadedCode::new(&self.code),
             masks: Masks::of(&self.mask),
             settings: Arc::new(self),
             orphans,
-            record,
+            event_sink,
             trace: None,
             created: Instant::now(),
             snapshot: Mutex::default(),
@@ -288,13 +288,13 @@ impl ProviderParts {
     }
 
     fn report(&self, event: ProviderEvent) {
-        (self.record)(event);
+        (self.event_sink)(event);
     }
 
-    fn trace(&self, process: ProcessId, ours: bool, frame: &[u8]) {
+    fn trace(&self, process: ProcessId, is_outgoing: bool, frame: &[u8]) {
         if let Some(trace) = &self.trace {
             let frame = self.masks.text(String::from_utf8_lossy(frame).trim_end());
-            trace(TraceLine { at: self.created.elapsed(), process, ours, frame });
+            trace(TraceLine { at: self.created.elapsed(), process, ours: is_outgoing, frame });
         }
     }
 }

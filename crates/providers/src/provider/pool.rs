@@ -41,7 +41,7 @@ pub(super) struct QueuedCall {
     pub answer: oneshot::Sender<Result<ProviderReply, CallError>>,
     /// Cancelled if the caller cancels the call but still waits for its result.
     pub cancel: CancellationToken,
-    pub since: Instant,
+    pub queued_at: Instant,
     /// When the request was written.
     pub sent: Option<Instant>,
     /// Its place in the queue. A call that was not sent gets it back.
@@ -53,7 +53,7 @@ pub(super) struct Pool {
     state: RefCell<PoolState>,
     /// Runs futures in the context of the runner's actor.
     tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
-    /// Once the provider is being shut down: how long open calls may take.
+    /// Set once the provider is being shut down, to the deadline for open calls.
     closing: watch::Sender<Option<Instant>>,
 }
 
@@ -62,23 +62,21 @@ struct PoolState {
     /// The schema of the first process. All later processes have to declare the same.
     schema: Option<Arc<Schema>>,
     queue: VecDeque<QueuedCall>,
-    /// The number of the latest call.
-    calls: u64,
+    last_call_number: u64,
     /// Processes that were not dropped yet. One that has crashed stays here until its replacement may start.
     processes: Vec<Rc<Connection>>,
     /// How many processes may run, apart from retired ones.
     size: usize,
-    /// The number of the latest process.
-    started: ProcessId,
+    last_process_number: ProcessId,
     crashes: Crashes,
     /// Until when the provider is disabled, and why.
     disabled: Option<(Instant, CallError)>,
     /// Callers that wait until a process is ready.
-    starting: Vec<oneshot::Sender<Result<Arc<Schema>, CallError>>>,
+    start_waiters: Vec<oneshot::Sender<Result<Arc<Schema>, CallError>>>,
     /// Callers that wait until all processes have ended.
-    closing: Vec<oneshot::Sender<()>>,
+    close_waiters: Vec<oneshot::Sender<()>>,
     /// The number of reloads whose program is being checked. Calls wait meanwhile.
-    reloads: usize,
+    pending_reloads: usize,
     load: Load,
 }
 
@@ -89,8 +87,8 @@ impl QueuedCall {
         answer: oneshot::Sender<Result<ProviderReply, CallError>>,
         cancel: CancellationToken,
     ) -> Self {
-        let since = Instant::now();
-        Self { call: Arc::new(call), progress, answer, cancel, since, sent: None, number: 0 }
+        let queued_at = Instant::now();
+        Self { call: Arc::new(call), progress, answer, cancel, queued_at, sent: None, number: 0 }
     }
 
     /// Waits until the caller cancels the call or stops waiting.
@@ -123,7 +121,7 @@ impl Pool {
         self.state.borrow().schema.clone()
     }
 
-    /// Waits until the provider is being shut down. Returns how long open calls may take.
+    /// Waits until the provider is being shut down. Returns the deadline for open calls.
     pub(crate) async fn closing(&self) -> Instant {
         let closing = self.closing.subscribe().wait_for(Option::is_some).await.ok().and_then(|until| *until);
         closing.unwrap_or_else(Instant::now)
@@ -135,15 +133,14 @@ impl Pool {
     }
 
     /// Why no calls are accepted at present.
-    fn refusal(&self) -> Option<CallError> {
+    fn refusal_error(&self) -> Option<CallError> {
         if self.closing.borrow().is_some() {
             return Some(self.error(HostCode::Closed, "is being shut down"));
         }
         self.state.borrow().disabled.as_ref().map(|(_, error)| error.clone())
     }
 
-    /// Enables a disabled provider again once its time is over.
-    fn enable(&self) {
+    fn enable_if_due(&self) {
         let disabled = &mut self.state.borrow_mut().disabled;
         if disabled.take_if(|(until, _)| *until <= Instant::now()).is_some() {
             self.parts.snapshot().failure = None;
@@ -152,22 +149,22 @@ impl Pool {
 
     /// Accepts a call, or refuses it at once.
     pub(super) fn enqueue(self: &Rc<Self>, mut call: QueuedCall) {
-        self.enable();
+        self.enable_if_due();
 
         let queued = self.state.borrow().queue.len();
-        let refusal = self.refusal().or_else(|| {
+        let refusal_error = self.refusal_error().or_else(|| {
             let is_full = queued >= self.parts.settings.queue;
             is_full.then(|| {
                 self.error(HostCode::Overloaded, &format!("is overloaded: {queued} calls are already queued"))
             })
         });
-        if let Some(error) = refusal {
+        if let Some(error) = refusal_error {
             return self.answer(call, Err(error));
         }
 
         let mut state = self.state.borrow_mut();
-        state.calls += 1;
-        call.number = state.calls;
+        state.last_call_number += 1;
+        call.number = state.last_call_number;
         state.queue.push_back(call);
         drop(state);
 
@@ -176,7 +173,7 @@ impl Pool {
 
     /// Puts a call that was not sent back to its place in the queue.
     fn requeue(&self, call: QueuedCall) {
-        if let Some(error) = self.refusal() {
+        if let Some(error) = self.refusal_error() {
             return self.answer(call, Err(error));
         }
 
@@ -200,18 +197,18 @@ impl Pool {
 
     /// Answers with the schema as soon as a process is ready.
     pub(super) fn start(self: &Rc<Self>, answer: oneshot::Sender<Result<Arc<Schema>, CallError>>) {
-        self.enable();
+        self.enable_if_due();
 
-        let refusal = self.refusal();
-        let is_ready = self.count(|phase| *phase == Phase::Ready) > 0;
-        let known = self.schema().filter(|_| is_ready).map(Ok).or_else(|| refusal.map(Err));
+        let refusal_error = self.refusal_error();
+        let is_ready = self.count_in_phase(|phase| *phase == Phase::Ready) > 0;
+        let known = self.schema().filter(|_| is_ready).map(Ok).or_else(|| refusal_error.map(Err));
 
         match known {
             Some(known) => {
                 // The caller may be gone.
                 let _ = answer.send(known);
             }
-            None => self.state.borrow_mut().starting.push(answer),
+            None => self.state.borrow_mut().start_waiters.push(answer),
         }
 
         self.update();
@@ -225,7 +222,7 @@ impl Pool {
         // Without a working process, there is nothing to lose.
         let has_ready = state.processes.iter().any(|process| process.status().phase == Phase::Ready);
         let expected = state.schema.clone().filter(|_| has_ready);
-        state.reloads += 1;
+        state.pending_reloads += 1;
         drop(state);
         self.parts.snapshot().failure = None;
 
@@ -240,16 +237,16 @@ impl Pool {
     }
 
     fn finish_reload(self: &Rc<Self>, checked: Result<(), CallError>) {
-        let error = checked.err().map(|error| self.parts.masks.shown(error.message()));
+        let error = checked.err().map(|error| self.parts.masks.text_truncated(error.message()));
 
         let mut state = self.state.borrow_mut();
-        state.reloads -= 1;
+        state.pending_reloads -= 1;
         if let Some(error) = &error {
             let what = format!("the reload failed, so the existing processes keep running: {error}");
-            self.parts.report(ProviderEvent::Warning(state.started, what));
+            self.parts.report(ProviderEvent::Warning(state.last_process_number, what));
         } else {
             for process in &state.processes {
-                process.outdate();
+                process.mark_outdated();
             }
         }
         drop(state);
@@ -264,7 +261,7 @@ impl Pool {
             self.closing.send_replace(Some(Instant::now() + drain));
         }
 
-        self.state.borrow_mut().closing.push(done);
+        self.state.borrow_mut().close_waiters.push(done);
         self.refuse_waiting(&self.error(HostCode::Closed, "is being shut down"));
         self.update();
     }
@@ -272,57 +269,58 @@ impl Pool {
     /// Gives queued calls to processes, starts processes that are needed, and publishes the load. To be
     /// called after each change.
     pub(super) fn update(self: &Rc<Self>) {
-        self.enable();
+        self.enable_if_due();
 
         while let Some((process, call)) = self.next_call() {
-            self.spawn(Rc::clone(self).make(process, call));
+            self.spawn(Rc::clone(self).run_call(process, call));
         }
 
-        for _ in 0..self.missing() {
+        for _ in 0..self.processes_to_start() {
             let mut state = self.state.borrow_mut();
-            state.started += 1;
-            let process = Rc::new(Connection::new(state.started, Arc::clone(&self.parts)));
+            state.last_process_number += 1;
+            let process = Rc::new(Connection::new(state.last_process_number, Arc::clone(&self.parts)));
             state.processes.push(Rc::clone(&process));
             drop(state);
             self.spawn(Rc::clone(self).run(process));
         }
 
-        self.publish();
+        self.publish_load();
     }
 
     /// Takes the first call from the queue if a process has room for it: the one with the fewest open calls.
     fn next_call(&self) -> Option<(Rc<Connection>, QueuedCall)> {
         let mut state = self.state.borrow_mut();
-        let first = &state.queue.front().filter(|_| state.reloads == 0)?.call;
+        let first = &state.queue.front().filter(|_| state.pending_reloads == 0)?.call;
 
         // An action that is declared exclusive runs alone, across all processes. Later calls wait behind it.
         let is_exclusive = state.schema.as_ref().is_some_and(|schema| first.is_exclusive(schema));
-        let is_taken = |process: &Rc<Connection>| {
+        let blocks_call = |process: &Rc<Connection>| {
             let status = process.status();
             status.open > 0 && (status.is_exclusive || is_exclusive)
         };
-        if state.processes.iter().any(is_taken) {
+        if state.processes.iter().any(blocks_call) {
             return None;
         }
 
-        let free = state.processes.iter().filter(|process| process.has_room());
+        let free = state.processes.iter().filter(|process| process.can_accept_call());
         let process = Rc::clone(free.min_by_key(|process| process.status().open)?);
         let call = state.queue.pop_front()?;
 
-        process.change(|status| {
+        process.update_status(|status| {
             status.open += 1;
             status.is_exclusive = is_exclusive;
         });
         Some((process, call))
     }
 
-    async fn make(self: Rc<Self>, process: Rc<Connection>, mut call: QueuedCall) {
+    async fn run_call(self: Rc<Self>, process: Rc<Connection>, mut call: QueuedCall) {
         let result = process::call(&process, &mut call, &self).await;
-        process.change(|status| status.open -= 1);
+        process.update_status(|status| status.open -= 1);
 
         match result {
             Some(result) => {
-                let result = result.map_err(|error| process.explained(error, call.call.about.as_deref()));
+                let result =
+                    result.map_err(|error| process.mask_and_explain(error, call.call.about.as_deref()));
                 self.answer(call, result);
             }
             // The process surely didn't receive the call, so another one can take it.
@@ -347,7 +345,7 @@ impl Pool {
             method: call.call.method(),
             action: call.call.action().filter(is_declared).unwrap_or_default().to_owned(),
             code: result.as_ref().map_or_else(|error| error.code().label(), |_| "ok"),
-            waited: sent.saturating_duration_since(call.since),
+            waited: sent.saturating_duration_since(call.queued_at),
             took: now.saturating_duration_since(sent),
         }));
 
@@ -355,22 +353,20 @@ impl Pool {
         let _ = call.answer.send(result);
     }
 
-    /// The number of processes in such a phase.
-    fn count(&self, phase: impl Fn(&Phase) -> bool) -> usize {
+    fn count_in_phase(&self, phase: impl Fn(&Phase) -> bool) -> usize {
         self.state.borrow().processes.iter().filter(|process| phase(&process.status().phase)).count()
     }
 
-    /// The number of processes to start.
-    fn missing(&self) -> usize {
-        if self.refusal().is_some() || self.state.borrow().reloads > 0 {
+    fn processes_to_start(&self) -> usize {
+        if self.refusal_error().is_some() || self.state.borrow().pending_reloads > 0 {
             return 0;
         }
 
-        let starting = self.count(|phase| *phase == Phase::Starting);
-        let occupied = self.count(|phase| !matches!(phase, Phase::Retired(_)));
+        let starting = self.count_in_phase(|phase| *phase == Phase::Starting);
+        let occupied = self.count_in_phase(|phase| !matches!(phase, Phase::Retired(_)));
         let state = self.state.borrow();
 
-        let needs_all = self.parts.settings.start == StartMode::Eager || !state.starting.is_empty();
+        let needs_all = self.parts.settings.start == StartMode::Eager || !state.start_waiters.is_empty();
         let needed = if needs_all { state.size } else { state.queue.len() };
         // Start only one process until its schema is known; the others have to declare the same.
         let needed = if state.schema.is_none() { needed.min(1) } else { needed };
@@ -381,13 +377,13 @@ impl Pool {
     /// Runs a process, and waits before another one may take its place.
     async fn run(self: Rc<Self>, process: Rc<Connection>) {
         let ending = process::run(&process, &self).await;
-        let delay = self.ended(process.number, ending);
+        let delay = self.handle_ending(process.number, ending);
 
         // A crashed process holds its place during the delay. A retired one has already given it up.
-        if process.why_retired().is_none() && !delay.is_zero() {
-            process.change(|status| status.phase = Phase::Ending);
-            self.publish();
-            let is_reloaded = process.until(|status| status.is_outdated);
+        if process.retire_reason().is_none() && !delay.is_zero() {
+            process.update_status(|status| status.phase = Phase::Ending);
+            self.publish_load();
+            let is_reloaded = process.wait_until(|status| status.is_outdated);
             let _ = timeout(delay, select(pin!(self.closing()), pin!(is_reloaded))).await;
         }
 
@@ -395,12 +391,11 @@ impl Pool {
         self.update();
     }
 
-    /// The handshake of this process is complete.
-    pub(super) fn ready(self: &Rc<Self>, process: &Connection) {
+    pub(super) fn mark_ready(self: &Rc<Self>, process: &Connection) {
         let Some(session) = process.session.get() else { return };
         let schema = &session.schema;
 
-        process.change(|status| status.phase = Phase::Ready);
+        process.update_status(|status| status.phase = Phase::Ready);
 
         let mut state = self.state.borrow_mut();
         if state.schema.is_none() {
@@ -410,7 +405,7 @@ impl Pool {
             state.schema = Some(Arc::clone(schema));
             *self.parts.schema.lock() = Some(Arc::clone(schema));
         }
-        let starting = std::mem::take(&mut state.starting);
+        let starting = std::mem::take(&mut state.start_waiters);
         drop(state);
 
         process.parts.report(ProviderEvent::Ready(process.number));
@@ -423,7 +418,7 @@ impl Pool {
     }
 
     /// Handles the end of a process. Returns how long to wait before another one may take its place.
-    fn ended(&self, process: ProcessId, ending: ProcessEnding) -> Duration {
+    fn handle_ending(&self, process: ProcessId, ending: ProcessEnding) -> Duration {
         let mut error = match ending {
             ProcessEnding::Replaced(why) => {
                 self.parts.report(ProviderEvent::Replaced(process, self.parts.masks.text(&why)));
@@ -447,7 +442,9 @@ impl Pool {
             Ok(delay) => {
                 self.parts.report(ProviderEvent::Crashed(process, error.clone(), delay));
                 // It never became ready. Don't make callers wait for the next one to fail in the same way.
-                if error.outcome == CallOutcome::NotSent && self.count(|phase| *phase == Phase::Ready) == 0 {
+                if error.outcome == CallOutcome::NotSent
+                    && self.count_in_phase(|phase| *phase == Phase::Ready) == 0
+                {
                     self.refuse_waiting(&error);
                 }
                 delay
@@ -489,7 +486,7 @@ impl Pool {
     /// Ends all waiting calls with this error.
     fn refuse_waiting(&self, error: &CallError) {
         let mut state = self.state.borrow_mut();
-        let (queue, starting) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.starting));
+        let (queue, starting) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.start_waiters));
         drop(state);
 
         for call in queue {
@@ -501,7 +498,7 @@ impl Pool {
         }
     }
 
-    fn publish(&self) {
+    fn publish_load(&self) {
         let mut state = self.state.borrow_mut();
         let statuses = || state.processes.iter().map(|process| process.status());
         let load = Load {
@@ -515,11 +512,11 @@ impl Pool {
 
         let mut snapshot = self.parts.snapshot();
         (snapshot.ready, snapshot.queued, snapshot.open) = (load.ready, load.queued, load.open);
-        snapshot.started = state.started;
+        snapshot.started = state.last_process_number;
         drop(snapshot);
 
         let is_closed = self.closing.borrow().is_some() && state.processes.is_empty();
-        let closed = if is_closed { std::mem::take(&mut state.closing) } else { Vec::new() };
+        let closed = if is_closed { std::mem::take(&mut state.close_waiters) } else { Vec::new() };
         drop(state);
 
         if is_new {

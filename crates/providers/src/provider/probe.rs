@@ -12,7 +12,7 @@ use quartermaster_kit::provider::{Body, Decoded, HostCode, Limits, ProviderError
 use quartermaster_kit::time::rounded;
 
 use super::call::{CallError, CallOutcome};
-use super::program::{command, not_started, verify};
+use super::program::{command, describe_start_error, verify};
 use super::settings::{ProviderSettings, StrayStdout};
 use crate::provider::ProviderSource;
 
@@ -42,7 +42,7 @@ pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     let probe = ProbeRun { settings, orphans, name: "schema", timeout: settings.timeouts.schema };
     let run = probe.run(&["schema"], b"", |output| Schema::from_probe(output).is_ok()).await?;
 
-    probe.check_end(&run)?;
+    probe.fail_if_stopped(&run)?;
     if !run.status.is_some_and(|status| status.success()) {
         let how = run.status.map_or_else(|| "no exit status".to_owned(), |status| status.to_string());
         let error = ProviderError::new(HostCode::Exited, format!("did not print its schema: {how}"));
@@ -50,12 +50,12 @@ pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     }
 
     let tolerates_banner = settings.compat.stray_stdout == StrayStdout::Log;
-    parse(if tolerates_banner { after_banner(&run.stdout) } else { &run.stdout })
+    parse(if tolerates_banner { skip_banner(&run.stdout) } else { &run.stdout })
         .map_err(|error| probe.failed(error, &run.stderr))
 }
 
 /// The output from the first line that begins an object.
-fn after_banner(output: &[u8]) -> &[u8] {
+fn skip_banner(output: &[u8]) -> &[u8] {
     let lines = output.split_inclusive(|byte| *byte == b'\n');
     let banner: usize =
         lines.take_while(|line| !line.trim_ascii_start().starts_with(b"{")).map(<[u8]>::len).sum();
@@ -78,7 +78,7 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
 
     // Once the schema has arrived, it doesn't matter how the program ended.
     let Some(result) = first_result(&run.stdout) else {
-        probe.check_end(&run)?;
+        probe.fail_if_stopped(&run)?;
         return Err(probe.failed(ProviderError::new(HostCode::BadFrame, "did not answer"), &run.stderr));
     };
 
@@ -122,15 +122,14 @@ impl ProbeRun<'_> {
                 self.failed(
                     ProviderError::new(
                         HostCode::SpawnFailed,
-                        format!("{error}: {}", not_started(self.settings, source)),
+                        format!("{error}: {}", describe_start_error(self.settings, source)),
                     ),
                     &[],
                 )
             })
     }
 
-    /// Fails if the program had to be stopped.
-    fn check_end(&self, run: &Execution) -> Result<(), CallError> {
+    fn fail_if_stopped(&self, run: &Execution) -> Result<(), CallError> {
         let (code, why) = match run.ending {
             RunEnding::Ended => return Ok(()),
             RunEnding::TimedOut => {

@@ -57,23 +57,23 @@ pub(crate) async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnd
     };
     let program::Process { stdin, stdout, stderr, exited, signal } = match started {
         Ok(started) => started,
-        Err(error) => return ProcessEnding::Failed(process.explained(error, None)),
+        Err(error) => return ProcessEnding::Failed(process.mask_and_explain(error, None)),
     };
     *process.input.lock().await = Some(stdin);
 
     let streams = async {
         let exited = async {
-            let how = exited.await;
-            process.change(|status| status.exited = Some(how));
+            let exit_description = exited.await;
+            process.update_status(|status| status.exited = Some(exit_description));
         };
-        tokio::join!(process.read(stdout), process.log(stderr), exited);
+        tokio::join!(process.read_stdout(stdout), process.log_stderr(stderr), exited);
         std::future::pending::<Infallible>().await
     };
 
-    let life = async {
+    let life_cycle = async {
         let result = tokio::select! {
             biased;
-            ending = failure(process) => Err(ending),
+            ending = wait_for_failure(process) => Err(ending),
             result = serve(process, pool) => result,
         };
         let ending = match result {
@@ -84,20 +84,20 @@ pub(crate) async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnd
             Err(ending) => ending,
         };
 
-        process.stop_calls();
+        process.stop_accepting_calls();
         signal(Signal::KILL);
         // The last lines on standard error may explain the end.
-        let rest = process.until(|status| status.exited.is_some() && status.errors_closed);
+        let rest = process.wait_until(|status| status.exited.is_some() && status.stderr_closed);
         let _ = timeout(LINGER, rest).await;
 
         match ending {
-            ProcessEnding::Failed(error) => ProcessEnding::Failed(process.explained(error, None)),
+            ProcessEnding::Failed(error) => ProcessEnding::Failed(process.mask_and_explain(error, None)),
             ending => ending,
         }
     };
 
     tokio::select! {
-        ending = life => ending,
+        ending = life_cycle => ending,
         never = streams => match never {},
     }
 }
@@ -112,25 +112,25 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
     if process.status().is_outdated {
         return Ok(());
     }
-    pool.ready(process);
+    pool.mark_ready(process);
 
     let drained = async {
         let deadline = pool.closing().await;
         // Open calls may finish first.
-        let _ = timeout_at(deadline, process.until(|status| status.open == 0)).await;
+        let _ = timeout_at(deadline, process.wait_until(|status| status.open == 0)).await;
     };
     let replaced = async {
-        process.until(|status| matches!(status.phase, Phase::Retired(_))).await;
+        process.wait_until(|status| matches!(status.phase, Phase::Retired(_))).await;
         // Another process may start in its place.
         pool.update();
-        process.until(|status| status.open == 0).await;
+        process.wait_until(|status| status.open == 0).await;
     };
 
     tokio::select! {
         biased;
-        () = process.until(|status| status.is_outdated && status.open == 0) => Ok(()),
+        () = process.wait_until(|status| status.is_outdated && status.open == 0) => Ok(()),
         () = drained => Ok(()),
-        () = replaced => Err(ProcessEnding::Replaced(process.why_retired().unwrap_or_default())),
+        () = replaced => Err(ProcessEnding::Replaced(process.retire_reason().unwrap_or_default())),
         result = keep_alive(process, pool) => result.map_err(ProcessEnding::Failed),
     }
 }
@@ -189,7 +189,7 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
     let mut missed = 0;
 
     loop {
-        process.until(|status| status.open == 0).await;
+        process.wait_until(|status| status.open == 0).await;
         let stop = settings.idle_stop.map(|idle| Instant::now() + idle);
 
         loop {
@@ -202,7 +202,7 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
             };
             tokio::select! {
                 biased;
-                () = process.until(|status| status.open > 0) => break,
+                () = process.wait_until(|status| status.open > 0) => break,
                 () = next => {}
             }
 
@@ -213,10 +213,10 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
                 continue;
             }
 
-            process.change(|status| status.is_pinged = true);
+            process.update_status(|status| status.awaits_ping_reply = true);
             // Any reply, even an error, shows that the process is alive.
             let is_alive = process.ask(Call::Ping, settings.timeouts.ping).await.is_ok();
-            process.change(|status| status.is_pinged = false);
+            process.update_status(|status| status.awaits_ping_reply = false);
             // A call may have waited for the reply.
             pool.update();
 
@@ -232,30 +232,30 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
 }
 
 /// Waits until the process has ended or can't be used any more. Then fails its calls and returns why.
-async fn failure(process: &Connection) -> ProcessEnding {
+async fn wait_for_failure(process: &Connection) -> ProcessEnding {
     process
-        .until(|status| {
-            let is_unreachable = status.input_gone && status.open == 0;
-            status.fault.is_some() || status.exited.is_some() || status.output_closed || is_unreachable
+        .wait_until(|status| {
+            let is_unreachable = status.input_closed && status.open == 0;
+            status.fault.is_some() || status.exited.is_some() || status.stdout_closed || is_unreachable
         })
         .await;
-    process.stop_calls();
+    process.stop_accepting_calls();
 
     // It may still answer, and its exit status and last lines tell more.
-    let rest = process.until(|status| {
-        let is_over = status.exited.is_some() && status.output_closed && status.errors_closed;
+    let rest = process.wait_until(|status| {
+        let is_over = status.exited.is_some() && status.stdout_closed && status.stderr_closed;
         status.fault.is_some() || is_over
     });
     let is_exiting = {
         let status = process.status();
-        status.output_closed && status.exited.is_none()
+        status.stdout_closed && status.exited.is_none()
     };
     let _ = timeout(if is_exiting { EXIT_LIMIT } else { LINGER }, rest).await;
 
-    let (fault, how) = {
+    let (fault, exit_description) = {
         let status = process.status();
         let closed =
-            if status.output_closed { "closed its standard output" } else { "closed its standard input" };
+            if status.stdout_closed { "closed its standard output" } else { "closed its standard input" };
         (status.fault.clone(), status.exited.clone().unwrap_or_else(|| closed.to_owned()))
     };
     let is_starting = process.status().phase == Phase::Starting;
@@ -269,34 +269,37 @@ async fn failure(process: &Connection) -> ProcessEnding {
 
     if is_starting {
         let method = if process.session.get().is_none() { "describe" } else { "configure" };
-        let what = format!("{how} before answering `{method}`");
+        let what = format!("{exit_description} before answering `{method}`");
         return ProcessEnding::Failed(process.error(CallOutcome::NotSent, HostCode::Exited, &what));
     }
 
-    fail_calls(process, HostCode::Exited, &how);
+    fail_calls(process, HostCode::Exited, &exit_description);
     // A retired process was to end anyway, so this doesn't count as a crash.
-    match process.why_retired() {
+    match process.retire_reason() {
         Some(why) => ProcessEnding::Replaced(why),
-        None => ProcessEnding::Failed(process.error(CallOutcome::Unknown, HostCode::Exited, &how)),
+        None => {
+            ProcessEnding::Failed(process.error(CallOutcome::Unknown, HostCode::Exited, &exit_description))
+        }
     }
 }
 
 /// Asks the process to end. Its input is closed after 3/5 of the time, it gets SIGTERM after 4/5, and the
 /// rest is up to the caller.
 async fn shut_down(process: &Connection, signal: &dyn Fn(Signal)) {
-    process.stop_calls();
-    let (start, whole) = (Instant::now(), process.parts.settings.timeouts.shutdown);
+    process.stop_accepting_calls();
+    let (start, shutdown_timeout) = (Instant::now(), process.parts.settings.timeouts.shutdown);
 
     let steps = async {
-        let _ = timeout_at(start + whole * 3 / 5, process.ask(Call::Shutdown, whole)).await;
+        let _ =
+            timeout_at(start + shutdown_timeout * 3 / 5, process.ask(Call::Shutdown, shutdown_timeout)).await;
         process.close_input().await;
-        sleep_until(start + whole * 4 / 5).await;
+        sleep_until(start + shutdown_timeout * 4 / 5).await;
         signal(Signal::TERM);
-        sleep_until(start + whole).await;
+        sleep_until(start + shutdown_timeout).await;
     };
     let ended = async {
-        process.until(|status| status.fault.is_some() || status.exited.is_some()).await;
-        let rest = process.until(|status| status.output_closed && status.errors_closed);
+        process.wait_until(|status| status.fault.is_some() || status.exited.is_some()).await;
+        let rest = process.wait_until(|status| status.stdout_closed && status.stderr_closed);
         let _ = timeout(LINGER, rest).await;
     };
 
@@ -346,7 +349,7 @@ async fn send(
     let timeouts = process.parts.settings.timeouts;
     let mut input = tokio::select! {
         biased;
-        () = process.until(|status| status.phase != Phase::Ready) => return None,
+        () = process.wait_until(|status| status.phase != Phase::Ready) => return None,
         () = queued.cancelled() => return Some(Err(CallError::cancelled())),
         input = process.input.lock() => input,
     };
@@ -358,7 +361,7 @@ async fn send(
         Err(error) => return Some(Err(error)),
     };
 
-    let deadline = Rc::new(Deadline::new(queued.call.limit(session)));
+    let deadline = Rc::new(Deadline::new(queued.call.effective_timeout(session)));
     let (reply, mut replied) = oneshot::channel();
     let open = OpenCall {
         call: Arc::clone(&queued.call),
@@ -376,7 +379,7 @@ async fn send(
     // Unless this returns, the call is being given up. `grace` is how much longer its reply is awaited.
     let (why, grace) = match written {
         FrameWritten::Nothing => {
-            process.forget(id);
+            process.forget_request(id);
             return None;
         }
         FrameWritten::Blocked => {
@@ -389,7 +392,7 @@ async fn send(
             let (why, reason) = tokio::select! {
                 biased;
                 reply = &mut replied => return Some(reply.unwrap_or_else(|_| Err(lost()))),
-                limit = deadline.passed() => {
+                limit = deadline.wait_until_expired() => {
                     has_timed_out = true;
                     (format!("did not finish within {}", rounded(limit)), "timeout")
                 }
@@ -459,7 +462,7 @@ impl Deadline {
     }
 
     /// Waits until the time is over. Returns the limit.
-    async fn passed(&self) -> Duration {
+    async fn wait_until_expired(&self) -> Duration {
         loop {
             match self.until.get() {
                 Some(until) if until <= Instant::now() => return self.limit.unwrap_or_default(),

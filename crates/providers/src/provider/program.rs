@@ -31,7 +31,7 @@ use crate::builtin::{Builtin, Surroundings};
 use crate::provider::ProviderSource;
 
 /// The buffer of a builtin's stream, in bytes. The same as a Linux pipe.
-const PIPE: usize = 64 * 1024;
+const PIPE_BUFFER_SIZE: usize = 64 * 1024;
 
 /// A process that was just started, or a builtin in its place. Dropping it kills the process group.
 pub(crate) struct Process {
@@ -49,7 +49,7 @@ struct Child {
     leader: GroupLeader,
     /// While it exists, descendants that have left the process group are not killed as orphans.
     _mark: RunMark,
-    _verified: Verified,
+    _verified: VerifiedProgram,
 }
 
 /// Checks the program and starts it.
@@ -68,7 +68,7 @@ pub(crate) async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Res
     let mark = orphans.begin();
     let deadline = Instant::now() + settings.timeouts.describe;
     let (leader, pipes) = GroupLeader::start(&launch, &mark, deadline).await.map_err(|error| {
-        let what = format!("could not be started: {}", not_started(settings, &error));
+        let what = format!("could not be started: {}", describe_start_error(settings, &error));
         settings.error(CallOutcome::NotSent, HostCode::SpawnFailed, &what)
     })?;
 
@@ -89,13 +89,14 @@ pub(crate) async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Res
 }
 
 /// The program, why it could not be started, and what to do.
-pub(super) fn not_started(settings: &ProviderSettings, error: &io::Error) -> String {
+pub(super) fn describe_start_error(settings: &ProviderSettings, error: &io::Error) -> String {
     let hint = settings.missing_hint().filter(|_| error.kind() == io::ErrorKind::NotFound);
     format!("{}: {error}{}", settings.program().display(), hint.map_or_default(|hint| format!("; {hint}")))
 }
 
 fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphans) -> Process {
-    let [(stdin, input), (stdout, output), (stderr, errors)] = [duplex(PIPE), duplex(PIPE), duplex(PIPE)];
+    let [(stdin, input), (stdout, output), (stderr, errors)] =
+        [duplex(PIPE_BUFFER_SIZE), duplex(PIPE_BUFFER_SIZE), duplex(PIPE_BUFFER_SIZE)];
     let surroundings = Surroundings {
         environment: settings.environment.clone(),
         directory: settings.cwd.clone(),
@@ -123,7 +124,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
 }
 
 /// Checks the program against the settings before it is started.
-pub(crate) async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> {
+pub(crate) async fn verify(settings: &ProviderSettings) -> Result<VerifiedProgram, CallError> {
     let (trust, program) = (settings.trust(), settings.program().to_owned());
     let refused = |code, what: &str| settings.error(CallOutcome::NotSent, code, what);
 
@@ -194,11 +195,11 @@ impl std::fmt::Display for ProgramDigest {
 
 /// Checks of the program before each start and each `schema` call.
 #[derive(Debug, Clone, Default)]
-pub struct Trust {
+pub struct ProgramChecks {
     /// The expected digest, if the program is pinned.
     pub sha256: Option<ProgramDigest>,
-    /// Start a private copy of the verified file, so that nobody can replace it between check and start.
-    pub copy: bool,
+    /// With a private copy, nobody can replace the file between check and start.
+    pub runs_private_copy: bool,
     pub allowed: AllowedPrograms,
 }
 
@@ -215,7 +216,7 @@ pub enum TrustError {
 }
 
 #[derive(Debug)]
-pub struct Verified {
+pub struct VerifiedProgram {
     pub path: PathBuf,
     /// Deleted when this value is dropped, after the last process has ended.
     _copy: Option<PrivateCopy>,
@@ -238,9 +239,9 @@ pub fn digest(path: &Path) -> io::Result<ProgramDigest> {
     copy_and_digest(path, &mut io::sink())
 }
 
-impl Trust {
+impl ProgramChecks {
     /// Checks `program` and makes the private copy if wanted. Blocks, since it reads whole files.
-    pub fn verify(&self, program: &Path) -> Result<Verified, TrustError> {
+    pub fn verify(&self, program: &Path) -> Result<VerifiedProgram, TrustError> {
         let read = |source| TrustError::Read { path: program.to_owned(), source };
         let mut path = program.to_owned();
 
@@ -253,20 +254,20 @@ impl Trust {
             }
         }
 
-        if self.sha256.is_none() && !self.copy && self.allowed.digests.is_none() {
-            return Ok(Verified { path, _copy: None });
+        if self.sha256.is_none() && !self.runs_private_copy && self.allowed.digests.is_none() {
+            return Ok(VerifiedProgram { path, _copy: None });
         }
 
-        let (found, copy) = if self.copy {
-            let (found, copy, place) = private_copy(&path).map_err(read)?;
-            path = place;
+        let (found, copy) = if self.runs_private_copy {
+            let (found, copy, copy_path) = private_copy(&path).map_err(read)?;
+            path = copy_path;
             (found, Some(copy))
         } else {
             (digest(&path).map_err(read)?, None)
         };
 
         self.check_digest(program, found)?;
-        Ok(Verified { path, _copy: copy })
+        Ok(VerifiedProgram { path, _copy: copy })
     }
 
     fn check_digest(&self, program: &Path, found: ProgramDigest) -> Result<(), TrustError> {
@@ -287,14 +288,14 @@ fn private_copy(program: &Path) -> io::Result<(ProgramDigest, PrivateCopy, PathB
     DirBuilder::new().mode(0o700).create(&directory)?;
     let copy = PrivateCopy { directory };
 
-    let place = copy.directory.join(program.file_name().unwrap_or(program.as_os_str()));
-    let mut to = OpenOptions::new().write(true).create_new(true).mode(0o500).open(&place)?;
+    let copy_path = copy.directory.join(program.file_name().unwrap_or(program.as_os_str()));
+    let mut to = OpenOptions::new().write(true).create_new(true).mode(0o500).open(&copy_path)?;
 
     let digest = copy_and_digest(program, &mut to)?;
     to.set_permissions(fs::Permissions::from_mode(0o500))?;
     to.sync_data()?;
 
-    Ok((digest, copy, place))
+    Ok((digest, copy, copy_path))
 }
 
 fn copy_and_digest(from: &Path, to: &mut impl io::Write) -> io::Result<ProgramDigest> {

@@ -3,7 +3,7 @@
 //!
 //! Secrets are registered before their request is written and while their reply is read, so that logs, errors
 //! and traces show `***` in their place. Those of the configuration are kept for good, and those of a call
-//! for at least `REMEMBERED` more calls.
+//! for at least `REMEMBERED_CALLS` more calls.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -88,7 +88,11 @@ impl ProviderSession {
 
     /// Prepares an action for sending: checks its attributes against the schema. Attributes of an action that
     /// the schema doesn't declare are sent unchecked: an undo may use such an action.
-    pub(super) fn checked(&self, execute: &Execute, limit: Option<Duration>) -> Result<Execute, CallError> {
+    pub(super) fn check_execute(
+        &self,
+        execute: &Execute,
+        limit: Option<Duration>,
+    ) -> Result<Execute, CallError> {
         let Execute { action, attrs, undo, context } = execute;
         self.mask_attrs(action, attrs);
         let attrs = match self.schema.actions.get(action) {
@@ -99,13 +103,13 @@ impl ProviderSession {
             None => attrs.clone(),
         };
 
-        let context = self.context(context.as_ref(), limit);
+        let context = self.context_to_send(context.as_ref(), limit);
         Ok(Execute { action: action.clone(), attrs, undo: *undo, context })
     }
 
     /// The origin of a call, if the provider wants to know it. A builtin gets it without declaring that, which
     /// would change the digest of its schema.
-    fn context(&self, context: Option<&CallContext>, limit: Option<Duration>) -> Option<CallContext> {
+    fn context_to_send(&self, context: Option<&CallContext>, limit: Option<Duration>) -> Option<CallContext> {
         let context = context.filter(|_| self.has(Extension::CallContext) || self.settings.is_builtin())?;
         Some(CallContext { deadline_ms: limit.map(whole_ms), ..context.clone() })
     }
@@ -142,8 +146,8 @@ impl ProviderSession {
         // There, null means that the value is absent.
         texts.retain(|_, text| text.get() != "null");
 
-        if let Some(attrs) = unchanged(declared, &texts) {
-            let context = self.context(context.as_ref(), limit);
+        if let Some(attrs) = raw_attrs(declared, &texts) {
+            let context = self.context_to_send(context.as_ref(), limit);
             let frame = encode_raw_action(id, action, &attrs, context.as_ref(), &self.settings.limits());
             return frame.map_err(|error| self.too_large(error, action));
         }
@@ -157,7 +161,7 @@ impl ProviderSession {
 
         let execute =
             Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
-        self.encode(&Request { id, call: Call::Execute(self.checked(&execute, limit)?) }, action)
+        self.encode(&Request { id, call: Call::Execute(self.check_execute(&execute, limit)?) }, action)
     }
 
     /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if
@@ -236,11 +240,11 @@ pub fn absolute_path(value: Value, folder: &Path) -> Value {
 type AttrTexts<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 /// The declared attributes as JSON text, if all of them can be sent without parsing them.
-fn unchanged<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Vec<(&'a str, &'a str)>> {
+fn raw_attrs<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Vec<(&'a str, &'a str)>> {
     let mut attrs = Vec::with_capacity(declared.attrs.len());
     for (name, attr) in &declared.attrs {
         match texts.get(name.as_str()).map(|text| text.get()) {
-            Some(text) if accepts(attr, text) => attrs.push((name.as_str(), text)),
+            Some(text) if accepts_raw_json(attr, text) => attrs.push((name.as_str(), text)),
             None if !attr.required && attr.default.is_none() => {}
             _ => return None,
         }
@@ -248,8 +252,7 @@ fn unchanged<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Ve
     Some(attrs)
 }
 
-/// Whether the attribute accepts this JSON text without parsing it.
-fn accepts(attr: &AttrSchema, text: &str) -> bool {
+fn accepts_raw_json(attr: &AttrSchema, text: &str) -> bool {
     let fits = match attr.ty {
         // With the encoding `Cty`, the value must be wrapped as `{"value":…,"type":…}`.
         Type::Any => attr.any_encoding != AnyEncoding::Cty,
@@ -262,7 +265,7 @@ fn accepts(attr: &AttrSchema, text: &str) -> bool {
 
 /// The secrets of at least this many calls are remembered, since a provider may mention them long after the
 /// call.
-const REMEMBERED: usize = 256;
+const REMEMBERED_CALLS: usize = 256;
 /// Maximum length of text shown in an error, in bytes. A provider's text can be as long as a frame.
 const MAX_SHOWN: usize = 64 * 1024;
 
@@ -277,7 +280,7 @@ struct MaskState {
     config: Mask,
     /// Secrets of the configuration and of recent calls.
     all: Mask,
-    /// Like `all`, but without the older calls. Replaces `all` after `REMEMBERED` more calls.
+    /// Like `all`, but without the older calls. Replaces `all` after `REMEMBERED_CALLS` more calls.
     newer: Mask,
     /// Number of calls in `newer`.
     calls: usize,
@@ -298,14 +301,14 @@ impl Masks {
         state.newer.cover(values);
     }
 
-    /// Masks these values of one call. They are forgotten after at least `REMEMBERED` more calls.
+    /// Masks these values of one call. They are forgotten after at least `REMEMBERED_CALLS` more calls.
     pub(crate) fn cover_call<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
         if values.clone().into_iter().next().is_none() {
             return;
         }
 
         let mut state = self.lock();
-        if state.calls == REMEMBERED {
+        if state.calls == REMEMBERED_CALLS {
             state.calls = 0;
             let config = state.config.clone();
             state.all = std::mem::replace(&mut state.newer, config);
@@ -321,7 +324,7 @@ impl Masks {
     }
 
     /// Masks every secret and truncates the text to `MAX_SHOWN`.
-    pub(super) fn shown(&self, text: &str) -> String {
+    pub(super) fn text_truncated(&self, text: &str) -> String {
         let shown = self.lock().all.beginning(text, MAX_SHOWN);
         if text.len() > MAX_SHOWN { format!("{shown}…") } else { shown }
     }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::call::{CallError, CallOutcome};
 use super::confine::ProviderConfine;
-use super::environment::{ProviderEnv, check_variables, is_variable};
-use super::program::{ProgramDigest, Trust};
+use super::environment::{ProviderEnv, check_variables, is_variable_name};
+use super::program::{ProgramChecks, ProgramDigest};
 use super::restart::Restart;
 use super::timeouts::Timeouts;
 use quartermaster_common::config::HiddenMembers;
@@ -199,7 +199,7 @@ impl SettingType for ValueForm {
     }
 }
 
-/// Reads one of `words`. The error for the word `removed` has its upgrade step.
+/// Reads one of `words`. The word `removed` is no longer supported, and its error gives the upgrade step.
 fn read_word<T: SettingType + Copy>(
     key: &str,
     node: YamlNode,
@@ -305,8 +305,12 @@ impl ProviderSettings {
     }
 
     /// Checks of the program before it is started.
-    pub fn trust(&self) -> Trust {
-        Trust { sha256: self.sha256, copy: self.pin == PinMode::Copy, allowed: self.allowed.clone() }
+    pub fn trust(&self) -> ProgramChecks {
+        ProgramChecks {
+            sha256: self.sha256,
+            runs_private_copy: self.pin == PinMode::Copy,
+            allowed: self.allowed.clone(),
+        }
     }
 
     pub(super) fn max_in_flight(&self) -> usize {
@@ -386,7 +390,7 @@ impl ProviderSettings {
         self.idle_stop = self.idle_stop.filter(|idle| !idle.is_zero());
 
         check_variables(&key("env.pass"), &self.env.pass, faults);
-        for name in self.env.set.keys().filter(|name| !is_variable(name)) {
+        for name in self.env.set.keys().filter(|name| !is_variable_name(name)) {
             let key = key(&format!("env.set.{name}"));
             faults.error(&key, "this is not a valid variable name", "use a name such as TZ");
         }
