@@ -49,9 +49,9 @@ pub(super) struct PendingCall {
     pub tries: u32,
     pub retry: StepRetry,
     /// The last attempt was sent, but its outcome is unknown.
-    pub is_unknown: bool,
+    pub is_outcome_unknown: bool,
     /// False if its attributes can't be read from the stored records, so that the call can't be repeated.
-    pub is_readable: bool,
+    pub has_readable_attrs: bool,
 }
 
 /// How a call ended. Its record has been written, unless the outcome is unknown.
@@ -63,7 +63,7 @@ pub(super) enum CallEnd {
     /// It is unknown whether the call was executed.
     Unknown {
         why: String,
-        /// Otherwise only an operator can find out the outcome.
+        /// If false, only an operator can find out the outcome.
         may_resolve_later: bool,
     },
     /// No further attempt may start.
@@ -71,7 +71,7 @@ pub(super) enum CallEnd {
 }
 
 /// What is known about an attempt without an answer.
-enum Lookup {
+enum LookupOutcome {
     Answer(Result<Executed, CallError>),
     /// Nothing, but the call can be repeated.
     Repeat,
@@ -79,7 +79,7 @@ enum Lookup {
 }
 
 impl PendingCall {
-    fn sent(&self, at_ms: i64) -> LedgerRecord {
+    fn sent_record(&self, at_ms: i64) -> LedgerRecord {
         let StepCall { step, provider, action, key, attempt, attrs, .. } = self.call.clone();
         match self.undo_index {
             Some(index) => LedgerRecord::UndoSent { step, index, attempt },
@@ -87,7 +87,7 @@ impl PendingCall {
         }
     }
 
-    fn done(&self, done: Executed, ms: u64) -> LedgerRecord {
+    fn done_record(&self, done: Executed, ms: u64) -> LedgerRecord {
         let step = self.call.step.clone();
         if let Some(index) = self.undo_index {
             return LedgerRecord::Undone { step, index };
@@ -96,13 +96,13 @@ impl PendingCall {
         LedgerRecord::Ok { step, ms, outputs: Some(done.outputs), undo }
     }
 
-    fn failed(&self, error: &ProviderError, clean: bool) -> LedgerRecord {
-        let (step, reason) = (self.call.step.clone(), reason(&error.to_string()));
+    fn failed_record(&self, error: &ProviderError, clean: bool) -> LedgerRecord {
+        let (step, message) = (self.call.step.clone(), error_for_record(&error.to_string()));
         if let Some(index) = self.undo_index {
-            return LedgerRecord::UndoFailed { step, index, error: reason };
+            return LedgerRecord::UndoFailed { step, index, error: message };
         }
         let undo = Some(error.more.undo.clone().into_iter().collect());
-        LedgerRecord::Failed { step, error: reason, clean, undo }
+        LedgerRecord::Failed { step, error: message, clean, undo }
     }
 
     /// Whether this error of a repeated call also tells the outcome of the attempt before. A temporary error
@@ -125,43 +125,50 @@ impl StepContext {
 
         loop {
             // With no earlier attempt in doubt, `Repeat` simply makes the next one, or the first.
-            let known =
-                if pending.is_unknown { self.look_up(pending, repeats).await } else { Lookup::Repeat };
+            let known = if pending.is_outcome_unknown {
+                self.look_up(pending, repeats).await
+            } else {
+                LookupOutcome::Repeat
+            };
             let answer = match known {
-                Lookup::Answer(answer) => {
-                    pending.is_unknown = false;
+                LookupOutcome::Answer(answer) => {
+                    pending.is_outcome_unknown = false;
                     answer
                 }
-                Lookup::End(CallEnd::Unknown { why, may_resolve_later }) => {
-                    return Some(unknown(&last_error, why, may_resolve_later));
+                LookupOutcome::End(CallEnd::Unknown { why, may_resolve_later }) => {
+                    return Some(unknown_outcome(&last_error, why, may_resolve_later));
                 }
-                Lookup::End(end) => return Some(end),
-                Lookup::Repeat => {
-                    repeats += u32::from(pending.is_unknown);
+                LookupOutcome::End(end) => return Some(end),
+                LookupOutcome::Repeat => {
+                    repeats += u32::from(pending.is_outcome_unknown);
                     attempts_made += 1;
                     pending.call.attempt = pending.call.attempt.saturating_add(1);
 
-                    if !self.write(pending.sent((self.wall_ms)())).await {
+                    if !self.write(pending.sent_record((self.wall_ms)())).await {
                         return None;
                     }
                     // Check again after the write, because the disk may be slow.
                     if (self.stops)() {
-                        return self.withdraw(pending).await;
+                        return self.abort_before_send(pending).await;
                     }
 
                     sent = Some(Instant::now());
-                    self.masked(self.port.execute(pending.call.clone()).await)
+                    self.mask_error(self.port.execute(pending.call.clone()).await)
                 }
             };
 
             let error = match answer {
                 Err(error) if error.outcome == CallOutcome::Unknown => {
-                    pending.is_unknown = true;
+                    pending.is_outcome_unknown = true;
                     last_error = error.to_string();
                     continue;
                 }
-                Err(error) if pending.is_unknown && !pending.is_settled_by(&error) => {
-                    return Some(unknown(&last_error, format!("the retry also failed: {error}"), true));
+                Err(error) if pending.is_outcome_unknown && !pending.is_settled_by(&error) => {
+                    return Some(unknown_outcome(
+                        &last_error,
+                        format!("the retry also failed: {error}"),
+                        true,
+                    ));
                 }
                 // Only the provider's reply to this undo says that there is nothing to undo.
                 Err(error)
@@ -172,29 +179,29 @@ impl StepContext {
                 // Done, or there was nothing to undo.
                 done => {
                     let ms = sent.map_or(0, |sent: Instant| whole_ms(sent.elapsed()));
-                    let record = pending.done(done.unwrap_or_default(), ms);
+                    let record = pending.done_record(done.unwrap_or_default(), ms);
                     return self.write(record).await.then_some(CallEnd::Done);
                 }
             };
 
-            pending.is_unknown = false;
+            pending.is_outcome_unknown = false;
             let was_sent = error.outcome == CallOutcome::Failed;
             let error = error.error;
             // `clean`: it certainly had no effect. Only then may a step that reached the provider be retried.
-            // Undos and unsent calls are retried unless that is hopeless.
+            // Undos and unsent calls are retried unless the refusal is permanent.
             let clean = !was_sent || (!is_undo && pending.retry.had_no_effect(&error));
             let may_retry = if was_sent && !is_undo {
                 clean && pending.retry.covers(&error.code)
             } else {
-                !is_refusal(&error.code)
+                !is_permanent_refusal(&error.code)
             };
 
-            if !self.write(pending.failed(&error, clean)).await {
+            if !self.write(pending.failed_record(&error, clean)).await {
                 return None;
             }
 
             if !may_retry || attempts_made >= pending.tries {
-                return Some(CallEnd::Failed(reason(&error.to_string())));
+                return Some(CallEnd::Failed(error_for_record(&error.to_string())));
             }
             if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(attempts_made))).await
             {
@@ -205,29 +212,31 @@ impl StepContext {
 
     /// Ends a call whose attempt is recorded but may not be sent. An unknown outcome of an earlier attempt
     /// stays unknown.
-    async fn withdraw(&self, pending: &PendingCall) -> Option<CallEnd> {
+    async fn abort_before_send(&self, pending: &PendingCall) -> Option<CallEnd> {
         let record = LedgerRecord::NotSent { step: pending.call.step.clone(), index: pending.undo_index };
-        (pending.is_unknown || self.write(record).await).then_some(CallEnd::Stopped)
+        (pending.is_outcome_unknown || self.write(record).await).then_some(CallEnd::Stopped)
     }
 
     /// Finds out the outcome of a call without an answer.
-    async fn look_up(&self, pending: &PendingCall, repeats: u32) -> Lookup {
-        let unknown =
-            |why: String, may_resolve_later| Lookup::End(CallEnd::Unknown { why, may_resolve_later });
+    async fn look_up(&self, pending: &PendingCall, repeats: u32) -> LookupOutcome {
+        let unknown_outcome =
+            |why: String, may_resolve_later| LookupOutcome::End(CallEnd::Unknown { why, may_resolve_later });
         let StepCall { provider, action, key, .. } = &pending.call;
         let (mut running, mut failed) = (0, 0);
         loop {
-            let delay = match self.masked(self.port.lookup(provider.clone(), key.clone()).await) {
-                Ok(LookupResult::Done(done)) => return Lookup::Answer(Ok(done)),
-                Ok(LookupResult::Failed(error)) => return Lookup::Answer(Err(CallError::answered(*error))),
+            let delay = match self.mask_error(self.port.lookup(provider.clone(), key.clone()).await) {
+                Ok(LookupResult::Done(done)) => return LookupOutcome::Answer(Ok(done)),
+                Ok(LookupResult::Failed(error)) => {
+                    return LookupOutcome::Answer(Err(CallError::answered(*error)));
+                }
                 Ok(LookupResult::Absent) => {
                     let what = "the provider did not receive the call";
-                    return Lookup::Answer(Err(CallError::refused(ErrorCode::Unavailable, what)));
+                    return LookupOutcome::Answer(Err(CallError::refused(ErrorCode::Unavailable, what)));
                 }
                 Ok(LookupResult::Running) => {
                     running += 1;
                     if running == MAX_LOOKUPS {
-                        return unknown(
+                        return unknown_outcome(
                             "the provider reports that the call is still running".to_owned(),
                             true,
                         );
@@ -239,7 +248,7 @@ impl StepContext {
                 Err(error) => {
                     failed += 1;
                     if failed == LOOKUP_TRIES {
-                        return unknown(
+                        return unknown_outcome(
                             format!("the provider could not report the state of the call: {error}"),
                             true,
                         );
@@ -249,48 +258,47 @@ impl StepContext {
             };
 
             if !self.wait(delay).await {
-                return Lookup::End(CallEnd::Stopped);
+                return LookupOutcome::End(CallEnd::Stopped);
             }
         }
 
-        let is_safe = if pending.is_readable {
-            self.masked(self.port.repeatable(provider.clone(), action.clone()).await)
+        let is_safe = if pending.has_readable_attrs {
+            self.mask_error(self.port.repeatable(provider.clone(), action.clone()).await)
         } else {
             Ok(false)
         };
 
         match is_safe {
             Ok(true) if repeats == MAX_REPEATS => {
-                unknown("the outcome is still unknown after several retries".to_owned(), true)
+                unknown_outcome("the outcome is still unknown after several retries".to_owned(), true)
             }
-            Ok(true) if (self.stops)() => Lookup::End(CallEnd::Stopped),
-            Ok(true) => Lookup::Repeat,
+            Ok(true) if (self.stops)() => LookupOutcome::End(CallEnd::Stopped),
+            Ok(true) => LookupOutcome::Repeat,
             Ok(false) => {
                 let why = "the provider does not support `lookup`, and the action is not idempotent, so it is \
                     not safe to retry";
-                unknown(why.to_owned(), false)
+                unknown_outcome(why.to_owned(), false)
             }
-            Err(error) => unknown(format!("the provider is not available: {error}"), true),
+            Err(error) => unknown_outcome(format!("the provider is not available: {error}"), true),
         }
     }
 
-    fn masked<T>(&self, answer: Result<T, CallError>) -> Result<T, CallError> {
+    fn mask_error<T>(&self, answer: Result<T, CallError>) -> Result<T, CallError> {
         answer.map_err(|error| error.with_texts(&*self.mask))
     }
 }
 
-fn unknown(last_error: &str, why: String, may_resolve_later: bool) -> CallEnd {
+fn unknown_outcome(last_error: &str, why: String, may_resolve_later: bool) -> CallEnd {
     let why = if last_error.is_empty() { why } else { format!("{last_error}; {why}") };
-    CallEnd::Unknown { why: reason(&why), may_resolve_later }
+    CallEnd::Unknown { why: error_for_record(&why), may_resolve_later }
 }
 
-/// Formats an error for a record: truncated, without control characters.
-pub(crate) fn reason(text: &str) -> String {
+pub(crate) fn error_for_record(text: &str) -> String {
     escape_bounded(text, MAX_REASON)
 }
 
 /// True if a retry would be refused too, until the configuration or the provider changes.
-const fn is_refusal(code: &ErrorCode) -> bool {
+const fn is_permanent_refusal(code: &ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::InvalidRequest

@@ -99,8 +99,12 @@ impl StepsConfig {
 }
 
 impl StepConfig {
-    /// `names` are those of the steps before it.
-    fn check(&self, names: &[String], providers: &BTreeMap<String, ProviderSettings>, faults: &mut Faults) {
+    fn check(
+        &self,
+        earlier_names: &[String],
+        providers: &BTreeMap<String, ProviderSettings>,
+        faults: &mut Faults,
+    ) {
         let Self { path, name, provider, action, .. } = self;
         for (key, value) in [("name", name), ("provider", provider), ("action", action)] {
             if value.is_empty() {
@@ -109,7 +113,7 @@ impl StepConfig {
         }
 
         let key = format!("{path}.name");
-        if names.contains(name) && !name.is_empty() {
+        if earlier_names.contains(name) && !name.is_empty() {
             let what = format!("another step has the name {name:?}");
             faults.error(&key, what, "use a different name for each step");
         } else if !is_name(name) && !name.is_empty() {
@@ -140,14 +144,19 @@ pub struct StepError {
 impl StepConfig {
     /// Parses its templates.
     pub fn spec(&self) -> Result<StepSpec, StepError> {
-        let wrong = |part: &str, complaints: Vec<ValidationError>| StepError {
+        let step_error = |part: &str, complaints: Vec<ValidationError>| StepError {
             key: format!("{}.{part}", self.path),
             what: complaints.first().map_or_default(ToString::to_string),
         };
 
-        let attrs = StepTemplate::read(&self.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;
-        let when =
-            self.when.as_ref().map(StepTemplate::read).transpose().map_err(|found| wrong("when", found))?;
+        let attrs =
+            StepTemplate::read(&self.attrs.clone().into()).map_err(|found| step_error("attrs", found))?;
+        let when = self
+            .when
+            .as_ref()
+            .map(StepTemplate::read)
+            .transpose()
+            .map_err(|found| step_error("when", found))?;
 
         Ok(StepSpec {
             name: self.name.clone(),

@@ -23,7 +23,7 @@ pub struct EarlierRun {
 }
 
 impl EarlierRun {
-    /// The error for a step that evaluates these templates, if one refers to a dropped output.
+    /// The error for a step that evaluates these templates, if one of them refers to a dropped output.
     pub(super) fn dropped_output<'t>(&self, read: impl Iterator<Item = &'t StepTemplate>) -> Option<String> {
         let is_dropped = |path: OutputPath| {
             let mut steps =

@@ -161,7 +161,7 @@ impl Ledger {
                 });
             }
             LedgerRecord::Ok { step, outputs, undo, .. } => {
-                let state = EntryState::Done(outputs.clone(), waiting(undo.as_deref()));
+                let state = EntryState::Done(outputs.clone(), waiting_undos(undo.as_deref()));
                 if let Some(at) = self.entries.iter().position(|entry| entry.step == *step) {
                     // Keep the order of completion, because steps are undone in the reverse order.
                     let mut entry = self.entries.remove(at);
@@ -172,7 +172,7 @@ impl Ledger {
                 }
             }
             LedgerRecord::Failed { step, clean, error, undo } => {
-                let undo = waiting(undo.as_deref());
+                let undo = waiting_undos(undo.as_deref());
                 if let Some(entry) = self.entry_mut(step) {
                     entry.state = EntryState::Failed { clean: *clean, error: error.clone(), undo };
                 }
@@ -353,7 +353,7 @@ impl Ledger {
     }
 }
 
-fn waiting(calls: Option<&[Invocation]>) -> Undos {
+fn waiting_undos(calls: Option<&[Invocation]>) -> Undos {
     let entry = |call: &Invocation| UndoEntry { call: call.clone(), state: UndoState::Waiting, attempts: 0 };
     calls.map(|calls| calls.iter().map(entry).collect())
 }
@@ -387,11 +387,11 @@ impl StepLog {
     /// Applies a record. Returns false if the log has another owner.
     pub fn write(&self, owner: u64, record: &LedgerRecord) -> bool {
         let mut log = self.lock();
-        let is_ours = log.owner == owner;
-        if is_ours {
+        let is_owner = log.owner == owner;
+        if is_owner {
             log.ledger.apply(record);
         }
-        is_ours
+        is_owner
     }
 
     /// Applies an operator's decision, regardless of the owner.
@@ -399,7 +399,7 @@ impl StepLog {
         self.lock().ledger.apply(&LedgerRecord::Decided);
     }
 
-    pub fn is_of(&self, owner: u64) -> bool {
+    pub fn is_owned_by(&self, owner: u64) -> bool {
         self.lock().owner == owner
     }
 

@@ -42,10 +42,10 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{Members, UndoRequest};
 
-use self::call::{CallEnd, PendingCall, reason};
+use self::call::{CallEnd, PendingCall, error_for_record};
 
 /// How often a call that waits for its next attempt checks whether it may still start.
-const STOP_CHECK: Duration = Duration::from_secs(1);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes a record to the journal. Completes when it is on disk, or at once if there is no journal.
 pub type WriteRecord = Arc<dyn Fn(LedgerRecord) -> Boxed<()> + Send + Sync>;
@@ -124,7 +124,7 @@ impl StepContext {
         }
 
         (self.write)(record.clone()).await;
-        if !self.log.is_of(self.owner) {
+        if !self.log.is_owned_by(self.owner) {
             return false;
         }
 
@@ -138,7 +138,7 @@ impl StepContext {
             if delay.is_zero() {
                 return true;
             }
-            let part = delay.min(STOP_CHECK);
+            let part = delay.min(STOP_CHECK_INTERVAL);
             tokio::time::sleep(part).await;
             delay = delay.saturating_sub(part);
         }
@@ -178,24 +178,24 @@ impl StepContext {
 
             let outputs = earlier.outputs.clone().into_iter().chain(self.log.look(Ledger::outputs));
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
-            let started = match entry {
+            let prepared = match entry {
                 // It was sent before an interruption, so its outcome has to be found out first.
                 Some(entry) => Ok(Some(PendingCall {
                     retry: spec.retry.clone(),
-                    ..sent_earlier(&entry, spec.undo, spec.timeout, spec.tries)
+                    ..interrupted_call(&entry, spec.undo, spec.timeout, spec.tries)
                 })),
-                None => self.start(spec, &scope, earlier),
+                None => self.prepare_call(spec, &scope, earlier),
             };
 
-            let mut pending = match started {
+            let mut pending = match prepared {
                 Ok(Some(pending)) => pending,
                 // Recorded, so that later steps see that this one has no outputs.
                 Ok(None) => {
-                    self.skip(spec, None).await?;
+                    self.record_skip(spec, None).await?;
                     continue;
                 }
                 Err(error) if spec.ignore_failure => {
-                    self.skip(spec, Some(error)).await?;
+                    self.record_skip(spec, Some(error)).await?;
                     continue;
                 }
                 Err(error) => return Some(failed(error, false)),
@@ -214,12 +214,12 @@ impl StepContext {
         Some(StepsOutcome::AllDone)
     }
 
-    async fn skip(&self, spec: &StepSpec, why: Option<String>) -> Option<()> {
+    async fn record_skip(&self, spec: &StepSpec, why: Option<String>) -> Option<()> {
         self.write(LedgerRecord::Skipped { step: spec.name.clone(), why }).await.then_some(())
     }
 
     /// Evaluates the step's condition and attributes. Returns `None` if the condition is false.
-    fn start(
+    fn prepare_call(
         &self,
         spec: &StepSpec,
         scope: &Scope,
@@ -229,10 +229,10 @@ impl StepContext {
         // A skipped step doesn't read its attributes.
         let read = spec.when.iter().chain((step.runs != Some(false)).then_some(&spec.attrs));
         if let Some(why) = earlier.dropped_output(read) {
-            return Err(reason(&why));
+            return Err(error_for_record(&why));
         }
         if let Some(problem) = step.problems.first() {
-            return Err(reason(&problem.to_string()));
+            return Err(error_for_record(&problem.to_string()));
         }
         if step.runs != Some(true) {
             return Ok(None);
@@ -255,8 +255,8 @@ impl StepContext {
             undo_index: None,
             tries: spec.tries,
             retry: spec.retry.clone(),
-            is_unknown: false,
-            is_readable: true,
+            is_outcome_unknown: false,
+            has_readable_attrs: true,
         }))
     }
 
@@ -296,7 +296,12 @@ impl StepContext {
 }
 
 /// A step that was sent before an interruption.
-fn sent_earlier(entry: &StepEntry, undo: UndoRequest, timeout: Option<Duration>, tries: u32) -> PendingCall {
+fn interrupted_call(
+    entry: &StepEntry,
+    undo: UndoRequest,
+    timeout: Option<Duration>,
+    tries: u32,
+) -> PendingCall {
     let call = StepCall {
         step: entry.step.clone(),
         provider: entry.provider.clone(),
@@ -313,8 +318,8 @@ fn sent_earlier(entry: &StepEntry, undo: UndoRequest, timeout: Option<Duration>,
         undo_index: None,
         tries,
         retry: StepRetry::DEFAULT,
-        is_unknown: true,
-        is_readable: entry.attrs.is_some(),
+        is_outcome_unknown: true,
+        has_readable_attrs: entry.attrs.is_some(),
     }
 }
 
@@ -328,19 +333,19 @@ fn next_to_undo(
     ledger.entries().iter().rev().find_map(|entry| undo_call(entry, given_up, tries))
 }
 
-/// The same for one step.
+/// Like [`next_to_undo`], for one step.
 fn undo_call(
     entry: &StepEntry,
     given_up: &BTreeSet<(String, Option<usize>)>,
     tries: u32,
 ) -> Option<PendingCall> {
-    let is_open = |entry: &StepEntry, index| !given_up.contains(&(entry.step.clone(), index));
+    let may_try = |entry: &StepEntry, index| !given_up.contains(&(entry.step.clone(), index));
     let undos = match &entry.state {
         EntryState::Sent => {
             // The step may have to be repeated to find out its outcome. Then its undo is needed.
             // With 0 tries, a step that turns out to have failed is not tried again.
-            let pending = || sent_earlier(entry, UndoRequest::Auto, None, 0);
-            return is_open(entry, None).then(pending);
+            let pending = || interrupted_call(entry, UndoRequest::Auto, None, 0);
+            return may_try(entry, None).then(pending);
         }
         EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => undos.as_ref()?,
     };
@@ -359,14 +364,14 @@ fn undo_call(
         timeout: None,
     };
 
-    let is_unknown = undo.state == UndoState::Sent;
+    let is_outcome_unknown = undo.state == UndoState::Sent;
     let pending = PendingCall {
         call,
         undo_index: Some(index),
         tries,
         retry: StepRetry::DEFAULT,
-        is_unknown,
-        is_readable: true,
+        is_outcome_unknown,
+        has_readable_attrs: true,
     };
-    is_open(entry, Some(index)).then_some(pending)
+    may_try(entry, Some(index)).then_some(pending)
 }

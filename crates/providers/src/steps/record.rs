@@ -129,15 +129,15 @@ impl LedgerRecord {
         }
 
         // The public part contains only strings and numbers, so this can't fail.
-        let open = serde_json::to_string(self).unwrap_or_default();
+        let public = serde_json::to_string(self).unwrap_or_default();
         let secret = (!secret.is_empty()).then(|| Zeroizing::new(Value::Object(secret).to_json()));
-        (open, secret)
+        (public, secret)
     }
 
     /// Restores a record from both parts. Secrets that can't be read become `None`. Returns `None` if the
     /// public part is invalid.
-    pub fn join(open: &str, secret: Option<&str>) -> Option<Self> {
-        let mut record: Self = serde_json::from_str(open).ok()?;
+    pub fn join(public: &str, secret: Option<&str>) -> Option<Self> {
+        let mut record: Self = serde_json::from_str(public).ok()?;
 
         let secret = secret.and_then(|secret| Value::from_json(secret, &LIMITS).ok());
         let members = |name| secret.as_ref()?.get(name)?.as_object().cloned();

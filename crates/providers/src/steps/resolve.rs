@@ -54,7 +54,7 @@ impl ResolvedStep {
         self.attrs.iter().map(|(name, value)| Some((name.clone(), value.known()?.clone()))).collect()
     }
 
-    fn note(&mut self, part: &'static str, attribute: Option<&String>, errors: Vec<ValidationError>) {
+    fn add_problems(&mut self, part: &'static str, attribute: Option<&String>, errors: Vec<ValidationError>) {
         self.problems.extend(errors.into_iter().map(|error| StepProblem {
             part,
             attribute: attribute.cloned(),
@@ -73,7 +73,7 @@ pub(super) fn resolve_step(
     let mut step = ResolvedStep::default();
     match spec.when.as_ref().map_or(Ok(Some(true)), |when| when.condition(scope)) {
         Ok(runs) => step.runs = runs,
-        Err(errors) => step.note("when", None, errors),
+        Err(errors) => step.add_problems("when", None, errors),
     }
     // What a skipped step refers to may be missing.
     if step.runs == Some(false) {
@@ -81,13 +81,13 @@ pub(super) fn resolve_step(
     }
 
     match evaluate_each(&spec.attrs, scope) {
-        Err(errors) => step.note("attrs", None, errors),
+        Err(errors) => step.add_problems("attrs", None, errors),
         Ok(values) => {
             for (name, value) in values {
                 let declared = action.and_then(|action| action.attrs.get(&name));
-                match value.and_then(|value| as_declared(value, declared)) {
+                match value.and_then(|value| check_declared(value, declared)) {
                     Ok(value) => drop(step.attrs.insert(name, value)),
-                    Err(errors) => step.note("attrs", Some(&name), errors),
+                    Err(errors) => step.add_problems("attrs", Some(&name), errors),
                 }
             }
         }
@@ -100,29 +100,29 @@ pub(super) fn resolve_step(
         && is_complete
         && let Err(error) = inserted::check_attributes(&TracedValue::of(&spec.attrs, scope))
     {
-        step.note("attrs", None, complaint(error.to_string()));
+        step.add_problems("attrs", None, error_at_root(error.to_string()));
     }
     step
 }
 
 type Checked<T> = Result<T, Vec<ValidationError>>;
 
-fn complaint(message: String) -> Vec<ValidationError> {
+fn error_at_root(message: String) -> Vec<ValidationError> {
     vec![ValidationError { path: Path::default(), message }]
 }
 
-/// One attribute's mistake hides none of another.
+/// Evaluates the attributes separately, so that an error in one doesn't hide those in the others.
 fn evaluate_each(attrs: &StepTemplate, scope: &Scope) -> Checked<Vec<(String, Checked<PartialValue>)>> {
     let members = match (attrs.evaluate(scope), attrs) {
         (Ok(PartialValue::Known(Value::Object(members))), _) => {
             members.into_iter().map(|(name, value)| (name, PartialValue::Known(value))).collect()
         }
         (Ok(PartialValue::Object(members)), _) => members,
-        (Ok(_), _) => return Err(complaint("expected an object".to_owned())),
+        (Ok(_), _) => return Err(error_at_root("expected an object".to_owned())),
         (Err(errors), StepTemplate::Object(members)) => {
             let each: Vec<_> =
                 members.iter().map(|(name, value)| (name.clone(), value.evaluate(scope))).collect();
-            // They may only be too large together.
+            // If each one is valid, the error concerns the whole object.
             return if each.iter().any(|(_, value)| value.is_err()) { Ok(each) } else { Err(errors) };
         }
         (Err(errors), _) => return Err(errors),
@@ -131,7 +131,7 @@ fn evaluate_each(attrs: &StepTemplate, scope: &Scope) -> Checked<Vec<(String, Ch
 }
 
 /// Checks an attribute's type, and whether its value is allowed.
-fn as_declared(value: PartialValue, declared: Option<&AttrSchema>) -> Checked<PartialValue> {
+fn check_declared(value: PartialValue, declared: Option<&AttrSchema>) -> Checked<PartialValue> {
     let Some(declared) = declared else { return Ok(value) };
     value.check(&declared.ty)?;
 
@@ -142,7 +142,7 @@ fn as_declared(value: PartialValue, declared: Option<&AttrSchema>) -> Checked<Pa
     }
 
     let allowed: Vec<String> = declared.choices.iter().take(MAX_CHOICES_SHOWN).map(Value::to_json).collect();
-    Err(complaint(format!("the value is not one of the allowed values: {}", allowed.join(", "))))
+    Err(error_at_root(format!("the value is not one of the allowed values: {}", allowed.join(", "))))
 }
 
 /// Resolves all steps of a server in their order, without running any. A renewal skips those with `once`.
@@ -180,7 +180,7 @@ pub fn resolve_steps(
 pub struct FailingStep {
     pub name: String,
     pub problem: String,
-    /// Otherwise it may be skipped.
+    /// If false, the step may be skipped at renewal.
     pub is_certain: bool,
 }
 
@@ -191,7 +191,7 @@ pub fn failing_at_renewal(steps: &[KnownStep], roots: BTreeMap<String, PartialVa
         }
         // The call checks the same, such as a required attribute that is null.
         if let Some((action, attrs)) = known.action.as_ref().zip(step.known_attrs()) {
-            step.note("attrs", None, action.attrs.check(&attrs).err().unwrap_or_default());
+            step.add_problems("attrs", None, action.attrs.check(&attrs).err().unwrap_or_default());
         }
 
         let problem = step.problems.first()?;

@@ -18,14 +18,14 @@ pub fn pruned<'r>(roots: &Members, references: impl IntoIterator<Item = &'r Step
     for reference in references {
         let Some((Segment::Key(name), path)) = reference.path.split_first() else { continue };
         if let Some(root) = roots.get(name) {
-            keep(kept.entry(name.clone()).or_insert_with(Value::empty), root, path);
+            copy_path(kept.entry(name.clone()).or_insert_with(Value::empty), root, path);
         }
     }
     kept
 }
 
 /// Copies the value at the end of `path`. A list on the way is copied as a whole.
-fn keep(into: &mut Value, from: &Value, path: &[Segment]) {
+fn copy_path(into: &mut Value, from: &Value, path: &[Segment]) {
     if let (Some((Segment::Key(name), rest)), Value::Object(members)) = (path.split_first(), from) {
         let Some(found) = members.get(name) else { return };
         if !matches!(into, Value::Object(_)) {
@@ -34,7 +34,7 @@ fn keep(into: &mut Value, from: &Value, path: &[Segment]) {
 
         if let Value::Object(kept) = into {
             let start = if found.as_object().is_some() { Value::empty() } else { Value::Null };
-            keep(kept.entry(name.clone()).or_insert(start), found, rest);
+            copy_path(kept.entry(name.clone()).or_insert(start), found, rest);
         }
         return;
     }
@@ -51,7 +51,7 @@ pub fn mask(roots: &Members) -> Mask {
 pub fn helper_secrets(roots: &Members) -> Vec<&Value> {
     let mut secrets = Vec::new();
     if let Some(helper) = roots.get("helper") {
-        collect(helper, &mut secrets);
+        collect_secrets(helper, &mut secrets);
     }
 
     let name = roots.get("server").and_then(|server| server.get("identity"));
@@ -59,11 +59,11 @@ pub fn helper_secrets(roots: &Members) -> Vec<&Value> {
     secrets
 }
 
-fn collect<'v>(value: &'v Value, secrets: &mut Vec<&'v Value>) {
+fn collect_secrets<'v>(value: &'v Value, secrets: &mut Vec<&'v Value>) {
     match value {
         Value::String(text) if text.len() >= SHORTEST_SECRET => secrets.push(value),
-        Value::List(items) => items.iter().for_each(|item| collect(item, secrets)),
-        Value::Object(members) => members.values().for_each(|item| collect(item, secrets)),
+        Value::List(items) => items.iter().for_each(|item| collect_secrets(item, secrets)),
+        Value::Object(members) => members.values().for_each(|item| collect_secrets(item, secrets)),
         Value::String(_) | Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }

@@ -52,18 +52,18 @@ pub(super) fn equals(cell: &Value, other: &Value) -> Result<bool, &'static str> 
         }
     };
 
-    // Two texts are only taken for flags if they can hardly mean something else.
-    let is_answer = |word| is_one_of(word, &["true", "false", "yes", "no"]);
+    // Two texts are only compared as flags if they can hardly mean anything else.
+    let is_yes_or_no = |word| is_one_of(word, &["true", "false", "yes", "no"]);
     match other {
         Value::Bool(expected) => Ok(flag(cell)? == *expected),
         // JSON would have a boolean for this cell, so it is a flag whatever it is compared with.
         _ if is_one_of(written, &["true", "false"]) => Ok(flag(cell) == flag(other)),
         // `yes` equals 1 and `no` equals 0. Any other number is no flag, and so differs.
-        Value::Number(_) if is_answer(written) => Ok(flag(cell) == flag(other)),
+        Value::Number(_) if is_yes_or_no(written) => Ok(flag(cell) == flag(other)),
         // `1.200` may mean 1200 or 1.2, so it must not silently differ from 1200.
         Value::Number(expected) if groups_thousands(written, expected) => Err(AMBIGUOUS_NUMBER),
         Value::Number(expected) => Ok(number(written)?.as_ref() == Some(expected)),
-        _ if is_answer(written) && is_answer(expected) => Ok(flag(cell) == flag(other)),
+        _ if is_yes_or_no(written) && is_yes_or_no(expected) => Ok(flag(cell) == flag(other)),
         _ => Ok(written == expected),
     }
 }

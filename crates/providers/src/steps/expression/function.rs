@@ -7,7 +7,7 @@
 use quartermaster_kit::provider::{Type, Value};
 
 use super::parse::SyntaxError;
-use super::{Checked, PartialValue, Scope, StepTemplate, cell, complain};
+use super::{Checked, PartialValue, Scope, StepTemplate, cell, error_at_root};
 
 const NEEDS_LIST: &str = "the first argument of `contains` must be a list; use `split(\",\", TEXT)` to turn \
     text into a list";
@@ -73,8 +73,8 @@ impl StepFunction {
             None => self.result_type(&values).map(PartialValue::Unknown),
         };
         result.map_err(|what| match arguments.iter().flat_map(StepTemplate::references).next() {
-            Some(reference) => complain(format!("`{reference}`: {what}")),
-            None => complain(what),
+            Some(reference) => error_at_root(format!("`{reference}`: {what}")),
+            None => error_at_root(what),
         })
     }
 

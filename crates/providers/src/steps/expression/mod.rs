@@ -111,7 +111,9 @@ impl StepTemplate {
             Value::Object(members) => {
                 map_members(members, |part| Self::read_with(part, roots)).map(Self::Object)
             }
-            Value::String(text) => parse::parse(text, roots).map_err(|error| complain(error.to_string())),
+            Value::String(text) => {
+                parse::parse(text, roots).map_err(|error| error_at_root(error.to_string()))
+            }
             Value::Null | Value::Bool(_) | Value::Number(_) => Ok(Self::Literal(value.clone())),
         }
     }
@@ -170,27 +172,26 @@ fn map_members<T, U>(
     Ok(members.keys().cloned().zip(values).collect())
 }
 
-/// An error of the whole value.
-fn complain(message: impl Into<String>) -> Vec<ValidationError> {
+fn error_at_root(message: impl Into<String>) -> Vec<ValidationError> {
     vec![ValidationError { path: Path::default(), message: message.into() }]
 }
 
 /// Collects the parts of a list or an object. If some have errors, returns the errors of all parts, with
 /// their paths.
 fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked<Vec<T>> {
-    let (mut found, mut complaints) = (Vec::new(), Vec::new());
+    let (mut found, mut errors) = (Vec::new(), Vec::new());
 
     for (segment, part) in parts {
         match part {
             Ok(part) => found.push(part),
-            Err(below) => complaints.extend(below.into_iter().map(|mut complaint| {
-                complaint.path.0.insert(0, segment.clone());
-                complaint
+            Err(below) => errors.extend(below.into_iter().map(|mut error| {
+                error.path.0.insert(0, segment.clone());
+                error
             })),
         }
     }
 
-    if complaints.is_empty() { Ok(found) } else { Err(complaints) }
+    if errors.is_empty() { Ok(found) } else { Err(errors) }
 }
 
 /// The values that expressions can refer to.
@@ -237,25 +238,25 @@ impl StepTemplate {
         match self {
             Self::Literal(value) => Ok(PartialValue::Known(value.clone())),
             Self::Reference(reference) => {
-                scope.find(reference).map_err(|what| complain(format!("`{reference}`: {what}")))
+                scope.find(reference).map_err(|what| error_at_root(format!("`{reference}`: {what}")))
             }
             Self::List(items) => map_items(items, |item| item.evaluate(scope)).map(PartialValue::list),
             Self::Object(members) => {
                 map_members(members, |item| item.evaluate(scope)).map(PartialValue::object)
             }
-            Self::ComputedObject(members) => computed_object(members, scope),
-            Self::Text(parts) => text(parts, scope),
+            Self::ComputedObject(members) => evaluate_computed_object(members, scope),
+            Self::Text(parts) => evaluate_text(parts, scope),
             Self::Conditional(parts) => {
                 let [condition, value, other] = parts.as_ref();
-                match condition.flag(scope)? {
+                match condition.evaluate_flag(scope)? {
                     Some(true) => value.evaluate(scope),
                     Some(false) => other.evaluate(scope),
-                    None => Ok(one_of(&[value.evaluate(scope)?, other.evaluate(scope)?])),
+                    None => Ok(any_of(&[value.evaluate(scope)?, other.evaluate(scope)?])),
                 }
             }
-            Self::Not(inner) => Ok(known_flag(inner.flag(scope)?.map(|flag| !flag))),
-            Self::Try(items) => first_with_value(items, scope),
-            Self::Binary(operator, both) => binary(*operator, both, scope).map(known_flag),
+            Self::Not(inner) => Ok(known_flag(inner.evaluate_flag(scope)?.map(|flag| !flag))),
+            Self::Try(items) => evaluate_try(items, scope),
+            Self::Binary(operator, both) => evaluate_binary(*operator, both, scope).map(known_flag),
             Self::Call(function, arguments) => function.evaluate(arguments, scope),
         }
     }
@@ -267,31 +268,31 @@ impl StepTemplate {
     pub fn condition(&self, scope: &Scope) -> Checked<Option<bool>> {
         // A plain string is probably an expression without its `${…}`, so the error says that.
         if let Self::Literal(Value::String(_)) = self {
-            let error = |_| complain("expected true, false or an expression in `${…}`");
-            return self.flag(scope).map_err(error);
+            let error = |_| error_at_root("expected true, false or an expression in `${…}`");
+            return self.evaluate_flag(scope).map_err(error);
         }
-        self.flag(scope)
+        self.evaluate_flag(scope)
     }
 
-    fn flag(&self, scope: &Scope) -> Checked<Option<bool>> {
-        let flag = self.converted(scope, &Type::Bool, "expected true or false")?;
+    fn evaluate_flag(&self, scope: &Scope) -> Checked<Option<bool>> {
+        let flag = self.evaluate_as(scope, &Type::Bool, "expected true or false")?;
         Ok(flag.and_then(|flag| flag.as_bool()))
     }
 
-    fn number(&self, scope: &Scope) -> Checked<Option<Number>> {
-        let number = self.converted(scope, &Type::Number, "expected a number")?;
+    fn evaluate_number(&self, scope: &Scope) -> Checked<Option<Number>> {
+        let number = self.evaluate_as(scope, &Type::Number, "expected a number")?;
         Ok(number.and_then(|number| number.as_number().cloned()))
     }
 
     /// Evaluates to a value of this type. Returns `None` if it isn't known yet, and the error `expected` if
     /// it can't be converted.
-    fn converted(&self, scope: &Scope, ty: &Type, expected: &str) -> Checked<Option<Value>> {
+    fn evaluate_as(&self, scope: &Scope, ty: &Type, expected: &str) -> Checked<Option<Value>> {
         let converted = match self.evaluate(scope)? {
             PartialValue::Known(Value::Null) => None,
             PartialValue::Known(value) => validate(ty, &value).ok().map(Some),
             unknown => unknown.check(ty).is_ok().then_some(None),
         };
-        converted.ok_or_else(|| complain(expected))
+        converted.ok_or_else(|| error_at_root(expected))
     }
 }
 
@@ -299,12 +300,12 @@ fn known_flag(flag: Option<bool>) -> PartialValue {
     flag.map_or(PartialValue::Unknown(Type::Bool), |flag| PartialValue::Known(flag.into()))
 }
 
-fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
+fn evaluate_text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
     let mut all = Some(String::new());
 
     for part in parts {
         let expected = "only a string, a number or a bool can be part of a string";
-        match (part.converted(scope, &Type::String, expected)?, &mut all) {
+        match (part.evaluate_as(scope, &Type::String, expected)?, &mut all) {
             (Some(text), Some(all)) => all.push_str(text.as_str().unwrap_or_default()),
             _ => all = None,
         }
@@ -314,18 +315,18 @@ fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
 }
 
 /// Errors don't contain the names, which may be secret.
-fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<PartialValue> {
+fn evaluate_computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<PartialValue> {
     let (mut object, mut has_unknown_name) = (BTreeMap::new(), false);
 
     for [name, value] in members {
         let expected = "only a string, a number or a bool can be a field name";
         let value = value.evaluate(scope)?;
-        let Some(name) = name.converted(scope, &Type::String, expected)? else {
+        let Some(name) = name.evaluate_as(scope, &Type::String, expected)? else {
             has_unknown_name = true;
             continue;
         };
         if object.insert(name.as_str().unwrap_or_default().to_owned(), value).is_some() {
-            return Err(complain(REPEATED_NAME));
+            return Err(error_at_root(REPEATED_NAME));
         }
     }
 
@@ -334,8 +335,8 @@ fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<Part
 
 /// Returns the first argument that has a value. One that isn't known yet may turn out to have none, so the
 /// next one may be used.
-fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
-    let (mut found, mut error) = (Vec::new(), complain("`try` needs an argument"));
+fn evaluate_try(items: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
+    let (mut found, mut error) = (Vec::new(), error_at_root("`try` needs an argument"));
 
     for item in items {
         match item.evaluate(scope) {
@@ -348,16 +349,16 @@ fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialVal
             }
             // `try` covers missing values. If a function refuses a value that exists, going on would silently
             // replace that value with the default.
-            Err(complaints) if function::refuses_value(item, scope) => return Err(complaints),
-            Err(complaints) => error = complaints,
+            Err(errors) if function::refuses_value(item, scope) => return Err(errors),
+            Err(errors) => error = errors,
         }
     }
 
-    if found.is_empty() { Err(error) } else { Ok(one_of(&found)) }
+    if found.is_empty() { Err(error) } else { Ok(any_of(&found)) }
 }
 
-/// A value of which is only known that it is one of these.
-fn one_of(values: &[PartialValue]) -> PartialValue {
+/// A value that may turn out to be any of these.
+fn any_of(values: &[PartialValue]) -> PartialValue {
     if let [value] = values {
         return value.clone();
     }
@@ -367,19 +368,23 @@ fn one_of(values: &[PartialValue]) -> PartialValue {
     PartialValue::Unknown(if let [ty] = types.as_slice() { ty.clone() } else { Type::Any })
 }
 
-fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> Checked<Option<bool>> {
+fn evaluate_binary(
+    operator: BinaryOperator,
+    both: &[StepTemplate; 2],
+    scope: &Scope,
+) -> Checked<Option<bool>> {
     let [left, right] = both;
 
     if let BinaryOperator::And | BinaryOperator::Or = operator {
         // The value with which one side decides the result: true for `||`, false for `&&`.
-        let decides = operator == BinaryOperator::Or;
-        let left = left.flag(scope)?;
+        let decisive_value = operator == BinaryOperator::Or;
+        let left = left.evaluate_flag(scope)?;
         // The right side isn't evaluated if the left one decides, which allows `a.b == null || a.b.c > 1`.
-        if left == Some(decides) {
+        if left == Some(decisive_value) {
             return Ok(left);
         }
-        let right = right.flag(scope)?;
-        return Ok(if right == Some(decides) { right } else { left.and(right) });
+        let right = right.evaluate_flag(scope)?;
+        return Ok(if right == Some(decisive_value) { right } else { left.and(right) });
     }
 
     if let BinaryOperator::Equal | BinaryOperator::NotEqual = operator {
@@ -388,7 +393,7 @@ fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> 
         return Ok(equal.map(|equal| equal == (operator == BinaryOperator::Equal)));
     }
 
-    let numbers = left.number(scope)?.zip(right.number(scope)?);
+    let numbers = left.evaluate_number(scope)?.zip(right.evaluate_number(scope)?);
     Ok(numbers.map(|(left, right)| {
         let order = compare(&left, &right);
         match operator {
@@ -405,14 +410,14 @@ fn compare(left: &Number, right: &Number) -> Ordering {
     let (left, right) = (left.normal(), right.normal());
 
     // The normal form has no padding zeros, so a longer whole part is larger, and the rest compares as text.
-    let size = |number: &str| {
+    let sort_key = |number: &str| {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         (whole.len(), whole.to_owned(), fraction.to_owned())
     };
 
     match (left.strip_prefix('-'), right.strip_prefix('-')) {
-        (None, None) => size(left).cmp(&size(right)),
-        (Some(left), Some(right)) => size(right).cmp(&size(left)),
+        (None, None) => sort_key(left).cmp(&sort_key(right)),
+        (Some(left), Some(right)) => sort_key(right).cmp(&sort_key(left)),
         (None, Some(_)) => Ordering::Greater,
         (Some(_), None) => Ordering::Less,
     }

@@ -12,7 +12,7 @@ use super::{BinaryOperator, REPEATED_NAME, StepFunction, StepReference, StepTemp
 // limit: an expression of steps or rules: {} levels
 const MAX_DEPTH: usize = 100;
 /// Maximum length of a name in error messages, in characters.
-const SHOWN: usize = 40;
+const MAX_NAME_SHOWN: usize = 40;
 /// The operators by precedence, lowest first. An operator that begins with another one must come before it.
 const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
     &[("||", BinaryOperator::Or)],
@@ -109,12 +109,12 @@ impl<'t> Parser<'t> {
                 return Ok(pieces);
             }
 
-            if self.take_here("$${") {
+            if self.take_adjacent("$${") {
                 push_literal(&mut pieces, "${");
-            } else if self.take_here("%%{") {
+            } else if self.take_adjacent("%%{") {
                 push_literal(&mut pieces, "%{");
-            } else if self.take_here("${") {
-                let trims_before = self.take_here("~");
+            } else if self.take_adjacent("${") {
+                let trims_before = self.take_adjacent("~");
                 let value = self.expression()?;
                 let trims_after = self.take("~");
                 self.expect("}")?;
@@ -124,7 +124,7 @@ impl<'t> Parser<'t> {
                     (None, TextEnd::Input) | (Some('"'), TextEnd::Quote) => return Ok(pieces),
                     (None, TextEnd::Quote) => return Err(SyntaxError::UnclosedQuote),
                     (None, TextEnd::Heredoc(name)) => {
-                        return Err(SyntaxError::UnclosedHeredoc(escape_bounded(name, SHOWN)));
+                        return Err(SyntaxError::UnclosedHeredoc(escape_bounded(name, MAX_NAME_SHOWN)));
                     }
                     (Some('\\'), TextEnd::Quote) => self.escaped()?,
                     (Some(character), _) => character,
@@ -137,9 +137,9 @@ impl<'t> Parser<'t> {
 
     /// Parses a heredoc after its `<<`. The common indentation is removed with and without `-`.
     fn heredoc(&mut self) -> Result<StepTemplate, SyntaxError> {
-        self.take_here("-");
-        let name = self.word(continues_name);
-        if name.is_empty() || !(self.take_here("\n") || self.take_here("\r\n")) {
+        self.take_adjacent("-");
+        let name = self.take_while(continues_name);
+        if name.is_empty() || !(self.take_adjacent("\n") || self.take_adjacent("\r\n")) {
             return Err(SyntaxError::HeredocStart);
         }
 
@@ -252,17 +252,17 @@ impl<'t> Parser<'t> {
             return self.heredoc();
         }
 
-        if self.at_digit() { literal_number(self.number()) } else { self.named() }
+        if self.peek_digit() { literal_number(self.number()) } else { self.named() }
     }
 
     /// Takes a number, and letters that are attached to it by mistake.
     fn number(&mut self) -> &'t str {
         let all = self.rest;
         loop {
-            let word = self.word(|next| next.is_ascii_alphanumeric());
-            let has_sign = word.ends_with(['e', 'E']) && (self.take_here("-") || self.take_here("+"));
+            let word = self.take_while(|next| next.is_ascii_alphanumeric());
+            let has_sign = word.ends_with(['e', 'E']) && (self.take_adjacent("-") || self.take_adjacent("+"));
             // Go on after an exponent's sign or a decimal point. `...` belongs to the call around the number.
-            if !has_sign && (self.rest.starts_with("...") || !self.take_here(".")) {
+            if !has_sign && (self.rest.starts_with("...") || !self.take_adjacent(".")) {
                 return all.strip_suffix(self.rest).unwrap_or(all);
             }
         }
@@ -331,7 +331,7 @@ impl<'t> Parser<'t> {
             return self.call(name);
         }
         if !self.roots.contains(&name) {
-            let name = escape_bounded(name, SHOWN);
+            let name = escape_bounded(name, MAX_NAME_SHOWN);
             return Err(SyntaxError::UnknownRoot { name, known: self.roots.join(", ") });
         }
 
@@ -355,7 +355,7 @@ impl<'t> Parser<'t> {
             return self.items(")").map(StepTemplate::Try);
         }
         let Some(function) = StepFunction::named(name) else {
-            return Err(SyntaxError::Function(escape_bounded(name, SHOWN)));
+            return Err(SyntaxError::Function(escape_bounded(name, MAX_NAME_SHOWN)));
         };
 
         let call = function.call(self.items(")")?)?;
@@ -372,10 +372,10 @@ impl<'t> Parser<'t> {
 
     /// Parses what follows a `.`: a name, or an index as in `list.0`.
     fn member(&mut self) -> Result<Segment, SyntaxError> {
-        if !self.at_digit() {
+        if !self.peek_digit() {
             return Ok(Segment::Key(self.name()?.to_owned()));
         }
-        Ok(Segment::Index(self.word(|next| next.is_ascii_digit()).parse().unwrap_or(usize::MAX)))
+        Ok(Segment::Index(self.take_while(|next| next.is_ascii_digit()).parse().unwrap_or(usize::MAX)))
     }
 
     fn index(&mut self) -> Result<Segment, SyntaxError> {
@@ -416,8 +416,8 @@ impl<'t> Parser<'t> {
         let all = self.rest;
         loop {
             self.rest = self.rest.trim_start();
-            if self.take_here("#") || self.take_here("//") {
-                self.word(|next| next != '\n');
+            if self.take_adjacent("#") || self.take_adjacent("//") {
+                self.take_while(|next| next != '\n');
             } else if let Some((_, rest)) =
                 self.rest.strip_prefix("/*").and_then(|rest| rest.split_once("*/"))
             {
@@ -433,7 +433,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Skips white space and returns whether a digit comes next.
-    fn at_digit(&mut self) -> bool {
+    fn peek_digit(&mut self) -> bool {
         self.skip_space();
         self.rest.starts_with(|next: char| next.is_ascii_digit())
     }
@@ -441,11 +441,11 @@ impl<'t> Parser<'t> {
     /// Skips white space and then this text, if it comes next.
     fn take(&mut self, text: &str) -> bool {
         self.skip_space();
-        self.take_here(text)
+        self.take_adjacent(text)
     }
 
     /// Skips this text, if it comes next.
-    fn take_here(&mut self, text: &str) -> bool {
+    fn take_adjacent(&mut self, text: &str) -> bool {
         let rest = self.rest.strip_prefix(text);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
@@ -456,7 +456,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Takes all characters up to the first one that is not accepted.
-    fn word(&mut self, accept: impl Fn(char) -> bool) -> &'t str {
+    fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'t str {
         let end = self.rest.find(|next| !accept(next)).unwrap_or(self.rest.len());
         let (word, rest) = self.rest.split_at_checked(end).unwrap_or((self.rest, ""));
         self.rest = rest;
@@ -469,7 +469,7 @@ impl<'t> Parser<'t> {
             return Err(self.unexpected("a value or a name"));
         }
 
-        Ok(self.word(continues_name))
+        Ok(self.take_while(continues_name))
     }
 
     fn unexpected(&self, expected: &str) -> SyntaxError {

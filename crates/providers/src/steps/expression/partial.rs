@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::provider::{Field, Members, Segment, Type, Value, validate};
 
-use super::{Checked, collect, complain, map_items, map_members};
+use super::{Checked, collect, error_at_root, map_items, map_members};
 
 /// Maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
@@ -51,10 +51,12 @@ impl PartialValue {
             Self::Known(Value::String(_)) => Type::String,
             Self::Known(Value::List(items)) => Type::Tuple(items.iter().map(known).collect()),
             Self::Known(Value::Object(members)) => {
-                object(members.iter().map(|(name, value)| (name.clone(), known(value))))
+                object_type(members.iter().map(|(name, value)| (name.clone(), known(value))))
             }
             Self::List(items) => Type::Tuple(items.iter().map(Self::ty).collect()),
-            Self::Object(members) => object(members.iter().map(|(name, part)| (name.clone(), part.ty()))),
+            Self::Object(members) => {
+                object_type(members.iter().map(|(name, part)| (name.clone(), part.ty())))
+            }
         }
     }
 
@@ -62,7 +64,7 @@ impl PartialValue {
     /// outputs of a step that was skipped.
     pub(super) fn at(&self, path: &[Segment], null_has_parts: bool) -> Result<Self, LookupError> {
         let Self::Known(value) = self else {
-            return path.iter().try_fold(self.ty(), part_of).map(Self::Unknown);
+            return path.iter().try_fold(self.ty(), type_of_part).map(Self::Unknown);
         };
 
         let mut at = value;
@@ -105,9 +107,7 @@ impl PartialValue {
             (Self::Object(members), Type::Map(item)) => {
                 map_members(members, |part| part.check(item)).map(drop)
             }
-            (Self::Object(members), Type::Object(fields)) => {
-                collect(checked_fields(members, fields)).map(drop)
-            }
+            (Self::Object(members), Type::Object(fields)) => collect(check_fields(members, fields)).map(drop),
             // All items have one type, so one check covers them. `[0]` and `*` stand for any in the error.
             (Self::Unknown(Type::List(from) | Type::Set(from)), Type::List(to) | Type::Set(to)) => {
                 collect([(Segment::Index(0), unknown(from).check(to))]).map(drop)
@@ -116,26 +116,31 @@ impl PartialValue {
                 collect([(Segment::Key("*".to_owned()), unknown(from).check(to))]).map(drop)
             }
             (Self::Unknown(from), to) if may_convert(from, to) => Ok(()),
-            _ => Err(complain(format!("expected {}, found {}", named(ty), named(&self.ty())))),
+            _ => Err(error_at_root(format!(
+                "expected {}, found {}",
+                with_article(ty),
+                with_article(&self.ty())
+            ))),
         }
     }
 }
 
-fn object(fields: impl Iterator<Item = (String, Type)>) -> Type {
+fn object_type(fields: impl Iterator<Item = (String, Type)>) -> Type {
     Type::Object(fields.map(|(name, ty)| (name, Field { ty, optional: false })).collect())
 }
 
-fn checked_fields(
+fn check_fields(
     members: &BTreeMap<String, PartialValue>,
     fields: &BTreeMap<String, Field>,
 ) -> Vec<(Segment, Checked<()>)> {
     let unknown = members.keys().filter(|name| !fields.contains_key(*name));
-    let unknown = unknown.map(|name| (name, Err(complain(no_such(name, fields.keys()).to_string()))));
+    let unknown =
+        unknown.map(|name| (name, Err(error_at_root(unknown_field(name, fields.keys()).to_string()))));
 
     let known = fields.iter().map(|(name, field)| match members.get(name) {
         Some(part) => (name, part.check(&field.ty)),
         None if field.optional => (name, Ok(())),
-        None => (name, Err(complain(format!("expected {}, found nothing", named(&field.ty))))),
+        None => (name, Err(error_at_root(format!("expected {}, found nothing", with_article(&field.ty))))),
     });
 
     unknown.chain(known).map(|(name, checked)| (Segment::Key(name.clone()), checked)).collect()
@@ -171,29 +176,28 @@ pub(super) enum LookupError {
 }
 
 /// The type of a member or an item.
-fn part_of(ty: Type, segment: &Segment) -> Result<Type, LookupError> {
+fn type_of_part(ty: Type, segment: &Segment) -> Result<Type, LookupError> {
     match (ty, segment) {
         (Type::Any, _) => Ok(Type::Any),
         (Type::Object(mut fields), Segment::Key(name)) => match fields.remove(name) {
             Some(field) => Ok(field.ty),
-            None => Err(no_such(name, fields.keys())),
+            None => Err(unknown_field(name, fields.keys())),
         },
         (Type::Map(item), Segment::Key(_)) | (Type::List(item), Segment::Index(_)) => Ok(*item),
         (Type::Tuple(mut items), Segment::Index(index)) if *index < items.len() => {
             Ok(items.swap_remove(*index))
         }
-        (ty, Segment::Key(name)) => Err(LookupError::NoFields { name: name.clone(), of: named(&ty) }),
-        (ty, Segment::Index(index)) => Err(LookupError::NoItem { index: *index, of: named(&ty) }),
+        (ty, Segment::Key(name)) => Err(LookupError::NoFields { name: name.clone(), of: with_article(&ty) }),
+        (ty, Segment::Index(index)) => Err(LookupError::NoItem { index: *index, of: with_article(&ty) }),
     }
 }
 
-fn no_such<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> LookupError {
+fn unknown_field<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> LookupError {
     let known: Vec<&str> = known.map(String::as_str).take(MAX_NAMES).collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     LookupError::UnknownField { name: name.to_owned(), known }
 }
 
-/// A type with its article, for error messages.
-fn named(ty: &Type) -> String {
+fn with_article(ty: &Type) -> String {
     format!("{} {}", if matches!(ty, Type::Object(_)) { "an" } else { "a" }, ty.noun())
 }

@@ -90,55 +90,55 @@ fn interpreter(word: &str) -> Option<(ReadAs, char)> {
 /// Follows a command line. An interpreter can stand anywhere in it, such as behind `sudo` or `timeout 5`.
 #[derive(Default)]
 struct CommandReader {
-    /// All that were named, because in `su mysql -c` the last one is a user.
+    /// Every interpreter that was named, because in `su mysql -c` the last one is a user.
     interpreters: Vec<(ReadAs, char)>,
     /// The kind of the next argument that is no option.
-    awaited: Option<ReadAs>,
+    next_operand_kind: Option<ReadAs>,
     /// The kind of all further arguments.
-    rest: Option<ReadAs>,
+    remaining_kind: Option<ReadAs>,
     options_ended: bool,
 }
 
 impl CommandReader {
     /// Takes the next word of the command, and returns how it is read.
     fn read(&mut self, word: &str) -> ReadAs {
-        if let Some(kind) = self.rest {
+        if let Some(kind) = self.remaining_kind {
             return kind;
         }
 
-        if let Some(kind) = self.awaited {
+        if let Some(kind) = self.next_operand_kind {
             // `pipefail` is the value of `-o`, not the script.
             let is_option = word.starts_with('-') || word == "pipefail";
             if !is_option {
-                self.awaited = None;
+                self.next_operand_kind = None;
                 // What follows a shell's script becomes its `$0`, `$1` and so on.
-                self.rest = (kind == ReadAs::Shell).then_some(ReadAs::Data);
+                self.remaining_kind = (kind == ReadAs::Shell).then_some(ReadAs::Data);
             }
             return kind;
         }
 
-        let own = if self.options_ended { ReadAs::Data } else { ReadAs::OptionOrData };
+        let kind_of_word = if self.options_ended { ReadAs::Data } else { ReadAs::OptionOrData };
         let letters = word.strip_prefix('-').filter(|rest| rest.chars().all(char::is_alphabetic));
         let option = word.split_once('=').map_or(word, |(name, _)| name);
         if CODE_OPTIONS.contains(&option) && !self.interpreters.is_empty() {
             // The code is the next word, unless it follows a `=` in this one.
-            self.awaited = (option == word).then_some(ReadAs::Code);
+            self.next_operand_kind = (option == word).then_some(ReadAs::Code);
             return ReadAs::Code;
         }
 
         if let Some(letters) = letters {
             // Short options can be combined, as in `sh -ec`.
             let reader = self.interpreters.iter().rfind(|(_, letter)| letters.contains(*letter));
-            self.awaited = reader.map(|(kind, _)| *kind);
+            self.next_operand_kind = reader.map(|(kind, _)| *kind);
         } else if word == "--" {
             self.options_ended = true;
         } else if program_name(word) == "ssh" {
             // It joins its arguments, and gives them to a shell.
-            self.rest = Some(ReadAs::Code);
+            self.remaining_kind = Some(ReadAs::Code);
         } else {
             self.interpreters.extend(interpreter(word));
         }
-        own
+        kind_of_word
     }
 }
 

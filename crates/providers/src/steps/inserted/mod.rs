@@ -1,7 +1,7 @@
 //! Keeps text that `${…}` inserts from becoming syntax in its destination, such as a path or an address. What
 //! a server reports is untrusted; the site's own values get more freedom. See docs/rules.md#inserted-values.
 //!
-//! `trace.rs` finds out which parts of an evaluated value were inserted. Each destination then judges every
+//! `trace.rs` finds out which parts of an evaluated value were inserted. Each destination then checks every
 //! [`Insertion`] by the text around it. This file has the checks that destinations share, and `builtin.rs`
 //! those of steps.
 
@@ -92,7 +92,7 @@ impl Insertion<'_> {
         self.is_from_site() && self.is_whole()
     }
 
-    /// Where dots are syntax, those of the server's name and of the site's values are still expected.
+    /// Where dots are syntax, only the server's name and the site's values may contain them.
     pub fn may_have_dots(self) -> bool {
         self.origin != ValueOrigin::Server
     }

@@ -108,13 +108,13 @@ impl<'t> TracedValue<'t> {
         }
     }
 
-    /// Judges each insertion in [`Self::texts`].
+    /// Checks each insertion in [`Self::texts`].
     pub fn check(
         &self,
         place: &str,
-        judge: impl Fn(Insertion<'_>) -> InsertionResult,
+        check_insertion: impl Fn(Insertion<'_>) -> InsertionResult,
     ) -> Result<(), InsertionError> {
-        self.texts().into_iter().try_for_each(|text| text.check(place, &judge))
+        self.texts().into_iter().try_for_each(|text| text.check(place, &check_insertion))
     }
 }
 
@@ -141,11 +141,11 @@ impl<'t> TracedText<'t> {
         &self.text
     }
 
-    /// Judges each insertion, from left to right. `place` is the key of the text, for the message.
+    /// Checks each insertion, from left to right. `place` is the key of the text, for the message.
     pub fn check(
         &self,
         place: &str,
-        judge: impl Fn(Insertion<'_>) -> InsertionResult,
+        check_insertion: impl Fn(Insertion<'_>) -> InsertionResult,
     ) -> Result<(), InsertionError> {
         for InsertedRange { bytes, reference, origin } in &self.inserted {
             let insertion = Insertion {
@@ -155,7 +155,7 @@ impl<'t> TracedText<'t> {
                 origin: *origin,
             };
 
-            judge(insertion).map_err(|problem| InsertionError {
+            check_insertion(insertion).map_err(|problem| InsertionError {
                 place: escape_bounded(place, 100),
                 reference: reference.to_string(),
                 problem,

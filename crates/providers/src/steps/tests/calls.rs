@@ -64,7 +64,7 @@ enum Made {
 }
 
 /// Makes a call with two attempts. Returns what the provider was asked, and how the call ended.
-async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
+async fn make(made: Made, is_outcome_unknown: bool, says: Vec<Says>) -> String {
     let script = Arc::new(Script { says: Mutex::new(says.into()), asked: Mutex::default() });
     let call = StepCall {
         step: "a".to_owned(),
@@ -80,8 +80,14 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
 
     let undo_index = (made == Made::Undo).then_some(0);
     let tries = if made == Made::Settle { 0 } else { 2 };
-    let mut pending =
-        PendingCall { call, undo_index, tries, retry: StepRetry::DEFAULT, is_unknown, is_readable: true };
+    let mut pending = PendingCall {
+        call,
+        undo_index,
+        tries,
+        retry: StepRetry::DEFAULT,
+        is_outcome_unknown,
+        has_readable_attrs: true,
+    };
 
     let clean = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&clean);
@@ -224,8 +230,8 @@ async fn unknown_outcomes_are_looked_up_or_retried_if_idempotent() {
         ),
     ];
 
-    for (made, is_unknown, says, expected) in cases {
-        assert_eq!(make(made, is_unknown, says).await, expected);
+    for (made, is_outcome_unknown, says, expected) in cases {
+        assert_eq!(make(made, is_outcome_unknown, says).await, expected);
     }
 }
 
