@@ -42,15 +42,19 @@ impl UnixAccount {
         Self::find(user, Some(group), &[])
     }
 
-    /// Finds a user by name or uid. `group` replaces the primary group, `more` are supplementary groups.
-    pub fn find(user: &str, group: Option<&str>, more: &[&str]) -> Result<Self, AccountError> {
+    /// Finds a user by name or uid. `group` replaces the primary group.
+    pub fn find(
+        user: &str,
+        group: Option<&str>,
+        supplementary_groups: &[&str],
+    ) -> Result<Self, AccountError> {
         let directory = AccountDirectory::default();
         let found = directory.user(user).inspect_err(LookupError::log).unwrap_or_default();
         let found = found.ok_or_else(|| AccountError::User(user.to_owned()))?;
 
         let gid = group.map_or_else(|| Ok(Gid::from_raw(found.gid)), group_id)?;
         let mut groups: Vec<Gid> = directory.groups_of(&found).into_iter().map(Gid::from_raw).collect();
-        for name in more {
+        for name in supplementary_groups {
             groups.push(group_id(name)?);
         }
 
@@ -59,23 +63,26 @@ impl UnixAccount {
 
     /// Runs `work` as this user, with at most the given capabilities. It runs on its own thread, because
     /// Linux credentials are per thread. Programs started by `work` inherit them.
-    pub fn act<T: Send>(&self, rights: CapabilitySet, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub fn act<T: Send>(
+        &self,
+        kept_capabilities: CapabilitySet,
+        work: impl FnOnce() -> T + Send,
+    ) -> io::Result<T> {
         if self.uid == geteuid() && self.gid == getegid() {
             return Ok(work());
         }
 
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || -> io::Result<T> {
-                self.enter(rights)?;
+                self.switch_thread_user(kept_capabilities)?;
                 Ok(work())
             })?;
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
-    /// Switches the current thread to this user.
-    fn enter(&self, rights: CapabilitySet) -> io::Result<()> {
-        let rights = rights & capabilities(None)?.permitted;
+    fn switch_thread_user(&self, kept_capabilities: CapabilitySet) -> io::Result<()> {
+        let kept_capabilities = kept_capabilities & capabilities(None)?.permitted;
 
         // The user changes last, because that ends the right to change groups. Without this flag, it would
         // also drop the capabilities that are to stay.
@@ -83,7 +90,14 @@ impl UnixAccount {
         set_thread_groups(&self.groups)?;
         set_thread_res_gid(self.gid, self.gid, self.gid)?;
         set_thread_res_uid(self.uid, self.uid, self.uid)?;
-        set_capabilities(None, CapabilitySets { effective: rights, permitted: rights, inheritable: rights })?;
+        set_capabilities(
+            None,
+            CapabilitySets {
+                effective: kept_capabilities,
+                permitted: kept_capabilities,
+                inheritable: kept_capabilities,
+            },
+        )?;
         Ok(())
     }
 }
@@ -113,11 +127,11 @@ pub(crate) fn command_as(user: &str, program: &OsStr) -> Command {
 /// Starts a command of [`command_as`] with the capabilities for switching users, if this process has them.
 /// The ambient set belongs to the thread and is cleared afterwards, so that no other program inherits the
 /// capabilities.
-pub(crate) fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
-    for right in [CapabilitySet::SETUID, CapabilitySet::SETGID] {
+pub(crate) fn spawn_with_setid_capabilities(command: &mut Command) -> io::Result<Child> {
+    for capability in [CapabilitySet::SETUID, CapabilitySet::SETGID] {
         // This fails without the capabilities. Root doesn't need them; for other users, `setpriv` reports the
         // error.
-        let _ = configure_capability_in_ambient_set(right, true);
+        let _ = configure_capability_in_ambient_set(capability, true);
     }
 
     let child = command.spawn();

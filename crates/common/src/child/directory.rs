@@ -67,10 +67,10 @@ impl AccountDirectory {
 
     /// Finds a user by name or uid.
     pub fn user(&self, key: &str) -> Result<Option<UserEntry>, LookupError> {
-        let mut local = self.local("passwd").filter_map(|line| parse_user(&line));
+        let mut local = self.local_lines("passwd").filter_map(|line| parse_user(&line));
         match local.find(|user| is_key_of(key, &user.name, user.uid)) {
             Some(user) => Ok(Some(user)),
-            None => Ok(parse_user(&self.ask("passwd", key)?)),
+            None => Ok(parse_user(&self.run_getent("passwd", key)?)),
         }
     }
 
@@ -78,7 +78,7 @@ impl AccountDirectory {
     pub fn group(&self, key: &str) -> Result<Option<GroupEntry>, LookupError> {
         match self.local_groups().find(|group| is_key_of(key, &group.name, group.gid)) {
             Some(group) => Ok(Some(group)),
-            None => Ok(parse_group(&self.ask("group", key)?)),
+            None => Ok(parse_group(&self.run_getent("group", key)?)),
         }
     }
 
@@ -89,7 +89,8 @@ impl AccountDirectory {
         groups.push(user.gid);
 
         // The answer begins with the name, which may contain spaces.
-        let answer = self.ask("initgroups", &user.name).inspect_err(LookupError::log).unwrap_or_default();
+        let answer =
+            self.run_getent("initgroups", &user.name).inspect_err(LookupError::log).unwrap_or_default();
         let numbers = answer.strip_prefix(&user.name).unwrap_or_default().split_whitespace();
         groups.extend(numbers.filter_map(|number| number.parse::<u32>().ok()));
 
@@ -99,11 +100,11 @@ impl AccountDirectory {
     }
 
     fn local_groups(&self) -> impl Iterator<Item = GroupEntry> {
-        self.local("group").filter_map(|line| parse_group(&line))
+        self.local_lines("group").filter_map(|line| parse_group(&line))
     }
 
     /// The lines of a file. Like the C library, this goes on to the next source if it can't be read.
-    fn local(&self, database: &str) -> impl Iterator<Item = String> {
+    fn local_lines(&self, database: &str) -> impl Iterator<Item = String> {
         let file = File::open(self.etc.join(database)).into_iter();
         let lines = file.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
 
@@ -114,7 +115,7 @@ impl AccountDirectory {
     }
 
     /// The line that `getent` prints; empty if it finds nothing.
-    fn ask(&self, database: &'static str, key: &str) -> Result<String, LookupError> {
+    fn run_getent(&self, database: &'static str, key: &str) -> Result<String, LookupError> {
         let failed = |source| LookupError { database, key: key.to_owned(), source };
 
         // `getent` would wrap such a number around, and 4294967296 would be root.

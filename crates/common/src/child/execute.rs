@@ -72,14 +72,13 @@ pub struct RunLimits {
 }
 
 /// Runs a program once with `input` as its standard input. Passes its standard error to `log` in lines of
-/// limited length and number, without the secrets of `mask`. `complete` returns whether the output so far can be a
-/// complete answer.
+/// limited length and number, without the secrets of `mask`. `is_complete` gets the output so far.
 pub async fn execute(
     launch: &Launch,
     limits: &RunLimits,
     orphans: &Orphans,
     input: &[u8],
-    complete: impl Fn(&[u8]) -> bool,
+    is_complete: impl Fn(&[u8]) -> bool,
     mask: &Mask,
     log: impl FnMut(String),
 ) -> Result<Execution, RunError> {
@@ -115,7 +114,7 @@ pub async fn execute(
         has_overflowed: false,
     };
 
-    let ending = run.until_end(deadline, complete).await.map_err(RunError::Follow)?;
+    let ending = run.run_to_end(deadline, is_complete).await.map_err(RunError::Follow)?;
     let ProcessRun { output: stdout, lines, mut log, .. } = run;
 
     let status = leader.end().map_err(RunError::Follow)?;
@@ -141,28 +140,29 @@ struct ProcessRun<'a, S> {
 
 impl<S: FnMut(String)> ProcessRun<'_, S> {
     /// Follows the process to its end, and stops it at the deadline or when it writes too much.
-    async fn until_end(
+    async fn run_to_end(
         &mut self,
         deadline: Instant,
-        complete: impl Fn(&[u8]) -> bool,
+        is_complete: impl Fn(&[u8]) -> bool,
     ) -> io::Result<RunEnding> {
         let pipe_grace = self.limits.pipe_grace;
-        let in_time = self.serve(deadline, |run| run.success.is_some() || run.has_overflowed).await?;
+        let in_time = self.pump_pipes(deadline, |run| run.success.is_some() || run.has_overflowed).await?;
 
         // A child of the process may keep the pipes open. Wait a little for more output, and up to the
         // deadline for the rest of a reply.
-        let mut checked = 0;
-        while in_time && !self.has_overflowed && !self.is_over() {
+        let mut checked_length = 0;
+        while in_time && !self.has_overflowed && !self.is_exited_and_closed() {
             let until = deadline.min(Instant::now() + pipe_grace);
-            if self.serve(until, |run| run.is_over() || run.has_overflowed).await? {
+            if self.pump_pipes(until, |run| run.is_exited_and_closed() || run.has_overflowed).await? {
                 break;
             }
 
             // More output is only worth waiting for after a success, and while the answer is incomplete.
-            let may_go_on = self.success == Some(true) && self.stdout.is_some() && Instant::now() < deadline;
-            let has_grown = self.output.len() > checked;
-            checked = self.output.len();
-            if !may_go_on || (has_grown && complete(&self.output)) {
+            let expects_more =
+                self.success == Some(true) && self.stdout.is_some() && Instant::now() < deadline;
+            let has_grown = self.output.len() > checked_length;
+            checked_length = self.output.len();
+            if !expects_more || (has_grown && is_complete(&self.output)) {
                 return Ok(RunEnding::Ended);
             }
         }
@@ -175,23 +175,23 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
 
         self.leader.signal(Signal::TERM);
         // If a shell exits at once, its children may still be cleaning up.
-        if !self.serve(Instant::now() + self.limits.grace, Self::is_over).await? {
+        if !self.pump_pipes(Instant::now() + self.limits.grace, Self::is_exited_and_closed).await? {
             self.leader.signal(Signal::KILL);
-            if self.serve(Instant::now() + KILL_WAIT, |run| run.success.is_some()).await? {
-                self.serve(Instant::now() + pipe_grace, Self::is_over).await?;
+            if self.pump_pipes(Instant::now() + KILL_WAIT, |run| run.success.is_some()).await? {
+                self.pump_pipes(Instant::now() + pipe_grace, Self::is_exited_and_closed).await?;
             }
         }
         Ok(ending)
     }
 
-    /// Whether the process has exited and nobody holds its outputs any more.
-    fn is_over(&self) -> bool {
+    /// The outputs stay open while a child of the process holds them.
+    fn is_exited_and_closed(&self) -> bool {
         self.success.is_some() && self.stdout.is_none() && self.stderr.is_none()
     }
 
-    /// Serves the pipes until `is_done`. Returns false if that takes too long. All pipes are served
+    /// Moves data through the pipes until `is_done`. Returns false if that takes too long. All pipes are handled
     /// concurrently: one after the other would deadlock when a pipe is full.
-    async fn serve(&mut self, until: Instant, is_done: impl Fn(&Self) -> bool) -> io::Result<bool> {
+    async fn pump_pipes(&mut self, until: Instant, is_done: impl Fn(&Self) -> bool) -> io::Result<bool> {
         let mut out = Zeroizing::new(vec![0; CHUNK]);
         let mut err = vec![0; CHUNK];
 
@@ -264,8 +264,8 @@ pub(crate) const TAIL_LINE: usize = 512;
 pub(super) struct StderrLines {
     pub(super) mask: Mask,
     line: Vec<u8>,
-    /// Number of bytes dropped from the current line.
-    cut: usize,
+    /// Of the current line.
+    dropped_bytes: usize,
     lines: usize,
     bytes: usize,
     unlogged_lines: usize,
@@ -278,17 +278,17 @@ impl StderrLines {
     pub(super) fn push(&mut self, mut bytes: &[u8], log: &mut impl FnMut(String)) {
         while let Some(end) = bytes.iter().position(|&byte| byte == b'\n') {
             let (line, rest) = bytes.split_at(end);
-            self.keep(line);
+            self.append_to_line(line);
             self.end_line(log);
             bytes = rest.get(1..).unwrap_or_default();
         }
-        self.keep(bytes);
+        self.append_to_line(bytes);
     }
 
     /// Handles the end of the stream: logs an unfinished last line and the number of dropped lines. Returns
     /// the last lines, oldest first.
     pub(super) fn finish(mut self, log: &mut impl FnMut(String)) -> Vec<String> {
-        if !self.line.is_empty() || self.cut > 0 {
+        if !self.line.is_empty() || self.dropped_bytes > 0 {
             self.end_line(log);
         }
 
@@ -299,15 +299,15 @@ impl StderrLines {
         self.tail.into()
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
+    fn append_to_line(&mut self, bytes: &[u8]) {
         let room = (MAX_LINE + LOOKAHEAD).saturating_sub(self.line.len());
-        let (kept, cut) = bytes.split_at(room.min(bytes.len()));
+        let (kept, dropped) = bytes.split_at(room.min(bytes.len()));
         self.line.extend_from_slice(kept);
-        self.cut += cut.len();
+        self.dropped_bytes += dropped.len();
     }
 
     fn end_line(&mut self, log: &mut impl FnMut(String)) {
-        let length = self.line.len() + self.cut;
+        let length = self.line.len() + self.dropped_bytes;
         let line = String::from_utf8_lossy(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
         // An invalid byte has become a longer character, so the place of the cut has moved.
         let shown = self.line.get(..MAX_LINE).map_or(line.len(), |kept| String::from_utf8_lossy(kept).len());
@@ -317,7 +317,7 @@ impl StderrLines {
         }
 
         self.line.clear();
-        self.cut = 0;
+        self.dropped_bytes = 0;
 
         if text.is_empty() {
             return;
@@ -326,7 +326,7 @@ impl StderrLines {
         if self.tail.len() == TAIL_LINES {
             self.tail.pop_front();
         }
-        self.tail.push_back(shortened(&text));
+        self.tail.push_back(truncate_for_tail(&text));
 
         if self.lines < MAX_LINES && self.bytes + text.len() <= MAX_BYTES {
             self.lines += 1;
@@ -353,7 +353,7 @@ pub fn printable(bytes: &[u8]) -> String {
     text
 }
 
-fn shortened(text: &str) -> String {
+fn truncate_for_tail(text: &str) -> String {
     if text.len() <= TAIL_LINE {
         return text.to_owned();
     }

@@ -18,19 +18,19 @@ use tokio::net::unix::pipe;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep};
 
-use super::account::{SETPRIV, command_as, spawn_with_rights};
-use super::orphans::{OwnChild, RunMark};
+use super::account::{SETPRIV, command_as, spawn_with_setid_capabilities};
+use super::orphans::{ChildRegistration, RunMark};
 use super::{Launch, find_program, missing_interpreter};
 
 /// The environment variable that identifies a run. All processes of the run inherit it, so that those that
 /// left the group can be found.
-pub(crate) const MARK: &str = "QUARTERMASTER_RUN";
+pub(crate) const MARK_VARIABLE: &str = "QUARTERMASTER_RUN";
 
 /// Number of retries if the program file is busy or the process table is full, which often passes quickly.
 const START_RETRIES: u32 = 6;
 const FIRST_START_RETRY: Duration = Duration::from_millis(10);
 /// How often to check for the exit of a process on kernels without pidfd (before Linux 5.3).
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Our ends of the three pipes.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub struct GroupLeader {
     exit: Option<pipe::Receiver>,
     /// The process, and the registration that keeps the cleaner of orphans from reaping it. `None` once it
     /// was reaped.
-    child: Option<(Child, OwnChild)>,
+    child: Option<(Child, ChildRegistration)>,
 }
 
 impl GroupLeader {
@@ -61,12 +61,12 @@ impl GroupLeader {
         for _ in 0..START_RETRIES {
             match Self::start_once(launch, mark) {
                 Err(error) if is_temporary(&error) && Instant::now() + wait < deadline => sleep(wait).await,
-                result => return result.map_err(|error| explained(launch, error)),
+                result => return result.map_err(|error| explain_not_found(launch, error)),
             }
             wait *= 2;
         }
 
-        Self::start_once(launch, mark).map_err(|error| explained(launch, error))
+        Self::start_once(launch, mark).map_err(|error| explain_not_found(launch, error))
     }
 
     fn start_once(launch: &Launch, mark: &RunMark) -> io::Result<(Self, Pipes)> {
@@ -82,23 +82,23 @@ impl GroupLeader {
             .args(&launch.arguments)
             .env_clear()
             .envs(launch.environment.iter().map(|(name, value)| (name, value)))
-            .env(MARK, mark.text())
+            .env(MARK_VARIABLE, mark.text())
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
 
         // `mark.start` registers the child as ours. To switch the user, it needs capabilities that
-        // `spawn_with_rights` passes on to this child alone.
-        let (mut child, own) = mark.start(|| match launch.user {
-            Some(_) => spawn_with_rights(&mut command),
+        // `spawn_with_setid_capabilities` passes on to this child alone.
+        let (mut child, registration) = mark.start(|| match launch.user {
+            Some(_) => spawn_with_setid_capabilities(&mut command),
             None => command.spawn(),
         })?;
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let pid = Pid::from_child(&child);
 
         // From here on, returning early kills the process.
-        let mut leader = Self { pid, exit: None, child: Some((child, own)) };
+        let mut leader = Self { pid, exit: None, child: Some((child, registration)) };
         leader.exit = match pidfd_open(pid, PidfdFlags::NONBLOCK) {
             Ok(fd) => Some(pipe::Receiver::from_owned_fd_unchecked(fd)?),
             Err(_) => None,
@@ -128,7 +128,7 @@ impl GroupLeader {
             if let Some(status) = waitid(WaitId::Pid(self.pid), options)? {
                 return Ok(status.exit_status() == Some(0));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -163,11 +163,11 @@ impl GroupLeader {
 
     fn kill_and_reap(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::KILL);
-        let Some((mut child, own)) = self.child.take() else { return Ok(None) };
+        let Some((mut child, registration)) = self.child.take() else { return Ok(None) };
 
         let status = child.try_wait();
         if !matches!(status, Ok(Some(_))) {
-            reap_later(child, own);
+            reap_later(child, registration);
         }
         status
     }
@@ -182,10 +182,10 @@ impl Drop for GroupLeader {
 
 /// Waits for a killed process, which may take long if its file system hangs. Uses a thread, since the runtime
 /// may be shutting down.
-fn reap_later(mut child: Child, own: OwnChild) {
+fn reap_later(mut child: Child, registration: ChildRegistration) {
     let wait = move || {
         let _ = child.wait();
-        drop(own);
+        drop(registration);
     };
     if let Err(error) =
         std::thread::Builder::new().name("child-reaper".into()).stack_size(64 * 1024).spawn(wait)
@@ -196,7 +196,7 @@ fn reap_later(mut child: Child, own: OwnChild) {
 
 /// Adds an explanation if a missing interpreter or a missing `setpriv` caused the error, not a missing
 /// program.
-fn explained(launch: &Launch, error: io::Error) -> io::Error {
+fn explain_not_found(launch: &Launch, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::NotFound {
         return error;
     }

@@ -96,7 +96,7 @@ pub fn system_tool(name: &str) -> std::process::Command {
 }
 
 /// Maximum number of bytes that the kernel reads of the first line.
-const LONGEST_LINE: u64 = 256;
+const MAX_SHEBANG_LINE: u64 = 256;
 
 /// Finds an executable program: a path is used as it is, a name is searched in `path`, the value of `PATH`.
 pub fn find_program(program: &Path, path: &OsStr) -> Option<PathBuf> {
@@ -116,7 +116,7 @@ fn is_executable(file: &Path) -> bool {
 /// The kernel reports a missing interpreter as "No such file or directory", as if the script were missing.
 pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
     let mut start = Vec::new();
-    File::open(script).ok()?.take(LONGEST_LINE).read_to_end(&mut start).ok()?;
+    File::open(script).ok()?.take(MAX_SHEBANG_LINE).read_to_end(&mut start).ok()?;
     let line = start.split(|byte| *byte == b'\n').next()?;
     let mut words =
         line.strip_prefix(b"#!")?.split(|byte| b" \t".contains(byte)).filter(|word| !word.is_empty());
@@ -147,7 +147,8 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
 /// Whether this is a text file without `#!` at its start, which the kernel refuses with "Exec format error".
 pub fn lacks_interpreter_line(script: &Path) -> bool {
     let mut start = Vec::new();
-    let is_read = File::open(script).and_then(|file| file.take(LONGEST_LINE).read_to_end(&mut start)).is_ok();
+    let is_read =
+        File::open(script).and_then(|file| file.take(MAX_SHEBANG_LINE).read_to_end(&mut start)).is_ok();
 
     // A NUL byte shows a binary program, which needs no such line.
     is_read && !start.starts_with(b"#!") && !start.contains(&0)

@@ -18,17 +18,14 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper, waitid,
 };
 
-use super::leader::MARK;
+use super::leader::MARK_VARIABLE;
 use crate::process_stat::ProcessStat;
 
-/// How often to look for orphans if no run has ended.
-const PERIOD: Duration = Duration::from_secs(1);
-/// The shortest time between two scans.
-const PAUSE: Duration = Duration::from_millis(20);
-/// The longest duration of [`Orphans::sweep`].
-const SWEEP: Duration = Duration::from_secs(1);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to leave a zombie of unknown origin to code that may be waiting for it.
-const UNCLAIMED: Duration = Duration::from_secs(5);
+const ZOMBIE_GRACE: Duration = Duration::from_secs(5);
 
 /// Registry of runs and their processes. Cheap to clone; one per process.
 #[derive(Debug, Clone)]
@@ -67,11 +64,9 @@ impl OwnProcess {
 
 #[derive(Debug, Default)]
 struct OrphanState {
-    /// The number of the next run.
-    next: u64,
-    active: BTreeSet<u64>,
-    /// The pids of the registered children.
-    own: HashSet<i32>,
+    next_run: u64,
+    active_runs: BTreeSet<u64>,
+    registered_pids: HashSet<i32>,
     unregistered: HashMap<i32, UnregisteredChild>,
     run_ended: bool,
     closed: bool,
@@ -80,12 +75,12 @@ struct OrphanState {
 /// A child that this process didn't start.
 #[derive(Debug, Clone, Copy)]
 struct UnregisteredChild {
-    /// When it was first seen as a zombie. Code that may wait for it gets `UNCLAIMED` from then on.
+    /// When it was first seen as a zombie. Code that may wait for it gets `ZOMBIE_GRACE` from then on.
     defunct_since: Option<Instant>,
-    /// The run in its environment variable `MARK`.
+    /// The run in its environment variable `MARK_VARIABLE`.
     run: Option<u64>,
-    /// The number of the next run when it was first seen. It belongs to an earlier one.
-    before: u64,
+    /// The child belongs to a run with a lower number.
+    next_run_when_found: u64,
 }
 
 impl Orphans {
@@ -114,9 +109,9 @@ impl Orphans {
 
     pub fn begin(&self) -> RunMark {
         let mut state = self.registry.lock();
-        let run = state.next;
-        state.next += 1;
-        state.active.insert(run);
+        let run = state.next_run;
+        state.next_run += 1;
+        state.active_runs.insert(run);
         RunMark { registry: Arc::clone(&self.registry), run }
     }
 
@@ -124,24 +119,24 @@ impl Orphans {
     /// second, but only briefly if there is nothing to do.
     pub fn sweep(&self) {
         // Children of processes that were just killed may not have been passed to us yet.
-        std::thread::sleep(PAUSE);
-        let limit = Instant::now() + SWEEP;
+        std::thread::sleep(MIN_SCAN_INTERVAL);
+        let limit = Instant::now() + SWEEP_TIMEOUT;
         while self.registry.scan() && Instant::now() < limit {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(MIN_SCAN_INTERVAL);
         }
     }
 
     /// Kills the process groups of all registered children, for use before this process exits without waiting
     /// for their owners.
     pub fn kill_all(&self) {
-        for pid in self.registry.lock().own.iter().copied().filter_map(Pid::from_raw) {
+        for pid in self.registry.lock().registered_pids.iter().copied().filter_map(Pid::from_raw) {
             let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 
     /// Registers a child that other code starts and waits for, until the returned value is dropped. The child
     /// has to be started within `start`, so that it isn't reaped here first.
-    pub fn own(&self, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, OwnChild)> {
+    pub fn own(&self, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, ChildRegistration)> {
         self.registry.start(start)
     }
 }
@@ -154,13 +149,13 @@ pub struct RunMark {
 }
 
 impl RunMark {
-    /// The value of the environment variable `MARK` for the run's processes.
+    /// The value of the environment variable `MARK_VARIABLE` for the run's processes.
     pub fn text(&self) -> String {
         format!("{}-{}", self.registry.instance, self.run)
     }
 
     /// Starts the process of the run and registers it before it could be taken for an orphan.
-    pub fn start(&self, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, OwnChild)> {
+    pub fn start(&self, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, ChildRegistration)> {
         self.registry.start(start)
     }
 }
@@ -168,7 +163,7 @@ impl RunMark {
 impl Drop for RunMark {
     fn drop(&mut self) {
         let mut state = self.registry.lock();
-        state.active.remove(&self.run);
+        state.active_runs.remove(&self.run);
         state.run_ended = true;
         drop(state);
         self.registry.wake.notify_one();
@@ -177,14 +172,14 @@ impl Drop for RunMark {
 
 /// Registration of a child that other code waits for. Drop it after the child was reaped.
 #[derive(Debug)]
-pub struct OwnChild {
+pub struct ChildRegistration {
     registry: Arc<OrphanRegistry>,
     pid: i32,
 }
 
-impl Drop for OwnChild {
+impl Drop for ChildRegistration {
     fn drop(&mut self) {
-        self.registry.lock().own.remove(&self.pid);
+        self.registry.lock().registered_pids.remove(&self.pid);
     }
 }
 
@@ -200,31 +195,34 @@ impl OrphanRegistry {
         self.state.lock()
     }
 
-    fn start(self: &Arc<Self>, start: impl FnOnce() -> io::Result<Child>) -> io::Result<(Child, OwnChild)> {
+    fn start(
+        self: &Arc<Self>,
+        start: impl FnOnce() -> io::Result<Child>,
+    ) -> io::Result<(Child, ChildRegistration)> {
         let mut state = self.lock();
         let child = start()?;
         let pid = Pid::from_child(&child).as_raw_nonzero().get();
-        state.own.insert(pid);
+        state.registered_pids.insert(pid);
         state.unregistered.remove(&pid);
 
-        Ok((child, OwnChild { registry: Arc::clone(self), pid }))
+        Ok((child, ChildRegistration { registry: Arc::clone(self), pid }))
     }
 
     fn run_thread(&self) {
         loop {
-            let again = self.scan();
+            let needs_rescan = self.scan();
 
             let mut state = self.lock();
             if state.closed {
                 return;
             }
 
-            let longest = if again { PAUSE } else { PERIOD };
+            let longest = if needs_rescan { MIN_SCAN_INTERVAL } else { IDLE_SCAN_INTERVAL };
             self.wake.wait_while_for(&mut state, |state| !state.run_ended && !state.closed, longest);
             state.run_ended = false;
             drop(state);
 
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(MIN_SCAN_INTERVAL);
         }
     }
 
@@ -232,22 +230,22 @@ impl OrphanRegistry {
     /// next, so another scan is needed soon.
     fn scan(&self) -> bool {
         let children = child_pids();
-        let mut busy = false;
+        let mut has_acted = false;
 
         for pid in &children {
             let Some(stat) = self.unregistered_stat(*pid) else { continue };
             // Reading the environment of a hung process may block, so don't hold the lock.
-            let run = read_variable(*pid, MARK.as_bytes()).and_then(|mark| self.run_of(&mark));
-            busy |= self.handle(*pid, &stat, run);
+            let run = read_variable(*pid, MARK_VARIABLE.as_bytes()).and_then(|mark| self.run_of(&mark));
+            has_acted |= self.handle_unregistered(*pid, &stat, run);
         }
 
         self.lock().unregistered.retain(|pid, _| children.contains(pid));
-        busy
+        has_acted
     }
 
     fn unregistered_stat(&self, pid: i32) -> Option<ProcessStat> {
         let state = self.lock();
-        if state.own.contains(&pid) { None } else { ProcessStat::read(pid) }
+        if state.registered_pids.contains(&pid) { None } else { ProcessStat::read(pid) }
     }
 
     fn run_of(&self, mark: &[u8]) -> Option<u64> {
@@ -255,29 +253,31 @@ impl OrphanRegistry {
         if instance == self.instance { run.parse().ok() } else { None }
     }
 
-    fn handle(&self, pid: i32, seen: &ProcessStat, run: Option<u64>) -> bool {
+    fn handle_unregistered(&self, pid: i32, stat_at_scan: &ProcessStat, run: Option<u64>) -> bool {
         let Some(id) = Pid::from_raw(pid) else { return false };
         let mut state = self.lock();
 
         // The process may have been reaped in the meantime and its pid reused for a child of ours.
-        if state.own.contains(&pid) || ProcessStat::read(pid).is_none_or(|now| now.started != seen.started) {
+        if state.registered_pids.contains(&pid)
+            || ProcessStat::read(pid).is_none_or(|now| now.started != stat_at_scan.started)
+        {
             return false;
         }
 
         let now = Instant::now();
-        let before = state.next;
+        let next_run_when_found = state.next_run;
         let child = state.unregistered.entry(pid).or_insert(UnregisteredChild {
             defunct_since: None,
             run: None,
-            before,
+            next_run_when_found,
         });
 
         // A mark that was read once is kept, because a zombie has no environment any more.
         child.run = child.run.or(run);
-        child.note(seen.is_zombie, now);
+        child.note_zombie(stat_at_scan.is_zombie, now);
         let child = *child;
 
-        match choose_action(seen, self.process, &child, &state.active, now) {
+        match choose_action(stat_at_scan, self.process, &child, &state.active_runs, now) {
             OrphanAction::Leave => false,
             OrphanAction::Kill => {
                 tracing::debug!(pid, "killing an orphaned process that a helper left behind");
@@ -292,7 +292,7 @@ impl OrphanRegistry {
 }
 
 impl UnregisteredChild {
-    fn note(&mut self, defunct: bool, now: Instant) {
+    fn note_zombie(&mut self, defunct: bool, now: Instant) {
         if defunct {
             self.defunct_since.get_or_insert(now);
         }
@@ -311,7 +311,7 @@ fn choose_action(
     stat: &ProcessStat,
     own: OwnProcess,
     child: &UnregisteredChild,
-    active: &BTreeSet<u64>,
+    active_runs: &BTreeSet<u64>,
     now: Instant,
 ) -> OrphanAction {
     // Nothing in this process starts children in another session or in the group of a third process, so this
@@ -321,16 +321,16 @@ fn choose_action(
         || (stat.group != stat.pid && stat.group != own.group);
 
     if stat.is_zombie {
-        let unclaimed = child.defunct_since.is_some_and(|since| now.duration_since(since) >= UNCLAIMED);
+        let unclaimed = child.defunct_since.is_some_and(|since| now.duration_since(since) >= ZOMBIE_GRACE);
         return if adopted || unclaimed { OrphanAction::Reap } else { OrphanAction::Leave };
     }
 
-    let over = match child.run {
-        Some(run) => !active.contains(&run),
+    let is_run_over = match child.run {
+        Some(run) => !active_runs.contains(&run),
         // Without a mark, it may belong to any run that began before it was first seen.
-        None => adopted && active.first().is_none_or(|oldest| *oldest >= child.before),
+        None => adopted && active_runs.first().is_none_or(|oldest| *oldest >= child.next_run_when_found),
     };
-    if over { OrphanAction::Kill } else { OrphanAction::Leave }
+    if is_run_over { OrphanAction::Kill } else { OrphanAction::Leave }
 }
 
 /// All children of this process, of all its threads.
@@ -365,18 +365,18 @@ mod tests {
         ids: [i32; 3],
         defunct: bool,
         run: Option<u64>,
-        active: &[u64],
+        active_runs: &[u64],
         age: Duration,
         expected: OrphanAction,
     ) {
         let [pid, group, session] = ids;
         let stat = ProcessStat { pid, is_zombie: defunct, group, session, ..ProcessStat::default() };
         let first_seen = Instant::now();
-        let mut child = UnregisteredChild { defunct_since: None, run, before: 5 };
-        child.note(defunct, first_seen);
-        let active = active.iter().copied().collect();
+        let mut child = UnregisteredChild { defunct_since: None, run, next_run_when_found: 5 };
+        child.note_zombie(defunct, first_seen);
+        let active_runs = active_runs.iter().copied().collect();
 
-        assert_eq!(choose_action(&stat, OWN, &child, &active, first_seen + age), expected);
+        assert_eq!(choose_action(&stat, OWN, &child, &active_runs, first_seen + age), expected);
     }
 
     const NEW: Duration = Duration::ZERO;
@@ -398,26 +398,26 @@ mod tests {
 
     #[test]
     fn possible_children_of_other_code_are_left_alone() {
-        check([20, 10, 10], false, None, &[], UNCLAIMED, OrphanAction::Leave);
-        check([20, 20, 10], false, None, &[], UNCLAIMED, OrphanAction::Leave);
+        check([20, 10, 10], false, None, &[], ZOMBIE_GRACE, OrphanAction::Leave);
+        check([20, 20, 10], false, None, &[], ZOMBIE_GRACE, OrphanAction::Leave);
         check([20, 10, 10], true, None, &[], NEW, OrphanAction::Leave);
-        check([20, 10, 10], true, None, &[], UNCLAIMED, OrphanAction::Reap);
+        check([20, 10, 10], true, None, &[], ZOMBIE_GRACE, OrphanAction::Reap);
     }
 
     #[test]
     fn the_time_to_reap_starts_when_the_process_exits() {
         let born = Instant::now();
-        let mut child = UnregisteredChild { defunct_since: None, run: None, before: 5 };
-        child.note(false, born);
+        let mut child = UnregisteredChild { defunct_since: None, run: None, next_run_when_found: 5 };
+        child.note_zombie(false, born);
 
-        let died = born + 10 * UNCLAIMED;
-        child.note(true, died);
-        child.note(true, died + UNCLAIMED / 2);
+        let died = born + 10 * ZOMBIE_GRACE;
+        child.note_zombie(true, died);
+        child.note_zombie(true, died + ZOMBIE_GRACE / 2);
 
         let stat = ProcessStat { pid: 20, is_zombie: true, group: 10, session: 10, ..ProcessStat::default() };
         let action = |now| choose_action(&stat, OWN, &child, &BTreeSet::new(), now);
-        assert_eq!(action(died + UNCLAIMED / 2), OrphanAction::Leave);
-        assert_eq!(action(died + UNCLAIMED), OrphanAction::Reap);
+        assert_eq!(action(died + ZOMBIE_GRACE / 2), OrphanAction::Leave);
+        assert_eq!(action(died + ZOMBIE_GRACE), OrphanAction::Reap);
     }
 
     #[test]
