@@ -11,9 +11,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The delay after a failure that follows `earlier` other failures in a row.
-    pub fn delay(self, earlier: u32) -> Duration {
-        self.first.saturating_mul(2_u32.saturating_pow(earlier)).min(self.cap)
+    pub fn delay(self, earlier_failures: u32) -> Duration {
+        self.first.saturating_mul(2_u32.saturating_pow(earlier_failures)).min(self.cap)
     }
 }
 
@@ -24,7 +23,8 @@ mod tests {
     #[test]
     fn delay_doubles_up_to_the_cap() {
         let backoff = Backoff { first: Duration::from_secs(3), cap: Duration::from_secs(20) };
-        let delays = [0, 1, 2, 3, 32, u32::MAX].map(|earlier| backoff.delay(earlier).as_secs());
+        let delays =
+            [0, 1, 2, 3, 32, u32::MAX].map(|earlier_failures| backoff.delay(earlier_failures).as_secs());
         assert_eq!(delays, [3, 6, 12, 20, 20, 20]);
     }
 }

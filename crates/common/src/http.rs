@@ -45,7 +45,7 @@ pub const CONNECTION_LIMIT: Duration = Duration::from_mins(2);
 /// reset.
 const LINGER: Duration = Duration::from_secs(1);
 /// Delay after a connection could not be accepted, usually because too many files are open.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
@@ -72,7 +72,7 @@ async fn serve(
     tls: Option<TlsAcceptor>,
     routes: impl FnOnce(&mut ServiceConfig) + 'static,
 ) {
-    let app = App::new().wrap(from_fn(limit_body)).wrap(headers()).configure(routes);
+    let app = App::new().wrap(from_fn(limit_body)).wrap(security_headers()).configure(routes);
     let http = HttpServiceBuilder::<Stream, _>::default()
         .keep_alive(KeepAlive::Disabled)
         .client_request_timeout(HEAD_LIMIT)
@@ -108,7 +108,7 @@ where
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(component = "web", "could not accept a connection: {error}");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -144,14 +144,14 @@ where
 
 /// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup
 /// through one Trusted Types policy.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types quartermaster";
 
-fn headers() -> DefaultHeaders {
+fn security_headers() -> DefaultHeaders {
     DefaultHeaders::new()
         .add((X_CONTENT_TYPE_OPTIONS, "nosniff"))
-        .add((CONTENT_SECURITY_POLICY, POLICY))
+        .add((CONTENT_SECURITY_POLICY, SECURITY_POLICY))
         .add((REFERRER_POLICY, "same-origin"))
         .add(("x-frame-options", "DENY"))
         .add(("cross-origin-opener-policy", "same-origin"))

@@ -18,8 +18,7 @@ use crate::exit::Exit;
 /// Added to the number of the signal that ended a process to get its exit code, as shells do.
 const SIGNAL_BASE: i32 = 128;
 
-/// Signals that are forwarded to the child.
-const FORWARDED: [(SignalKind, Signal); 6] = [
+const FORWARDED_SIGNALS: [(SignalKind, Signal); 6] = [
     (SignalKind::hangup(), Signal::HUP),
     (SignalKind::interrupt(), Signal::INT),
     (SignalKind::quit(), Signal::QUIT),
@@ -30,7 +29,7 @@ const FORWARDED: [(SignalKind, Signal); 6] = [
 
 /// If this is process 1, does the work of an init program and returns the exit code; otherwise returns `None`
 /// immediately. Call it first in `main`, before any thread or child exists.
-pub(crate) fn if_first_process() -> Option<ExitCode> {
+pub(crate) fn run_as_init_if_pid_1() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
     }
@@ -50,19 +49,19 @@ fn run_as_init(name: &OsString, arguments: Vec<OsString>) -> io::Result<u8> {
     runtime.block_on(async {
         // Register the handlers before the child exists, so that neither its exit nor a signal is missed.
         let mut ended = signal(SignalKind::child())?;
-        let mut arriving = FORWARDED
+        let mut signal_streams = FORWARDED_SIGNALS
             .into_iter()
             .map(|(kind, number)| Ok((signal(kind)?, number)))
             .collect::<io::Result<Vec<_>>>()?;
 
-        let child = start(name, arguments)?;
+        let child = start_child(name, arguments)?;
         loop {
             if let Some(status) = reap_all(child)? {
                 return Ok(status);
             }
             tokio::select! {
                 _ = ended.recv() => {}
-                number = next(&mut arriving) => {
+                number = next_signal(&mut signal_streams) => {
                     // The child may have just exited; the next iteration gets its status.
                     let _ = kill_process(child, number);
                 }
@@ -74,7 +73,7 @@ fn run_as_init(name: &OsString, arguments: Vec<OsString>) -> io::Result<u8> {
 /// Starts this program again with the same name and arguments, in its own process group. A terminal sends its
 /// signals to the whole foreground group: in a shared group the child would get each signal twice, and a
 /// second interrupt means an immediate stop.
-fn start(name: &OsString, arguments: Vec<OsString>) -> io::Result<Pid> {
+fn start_child(name: &OsString, arguments: Vec<OsString>) -> io::Result<Pid> {
     // Start it by path, so that process lists show its usual name. If the file was replaced or removed, use
     // the link in /proc.
     let path = std::env::current_exe().ok().filter(|path| path.is_file());
@@ -108,10 +107,9 @@ fn reap_all(child: Pid) -> io::Result<Option<u8>> {
     }
 }
 
-/// Waits for the next signal to forward.
-async fn next(arriving: &mut [(SignalStream, Signal)]) -> Signal {
+async fn next_signal(signal_streams: &mut [(SignalStream, Signal)]) -> Signal {
     std::future::poll_fn(|context| {
-        for (stream, number) in arriving.iter_mut() {
+        for (stream, number) in signal_streams.iter_mut() {
             if stream.poll_recv(context).is_ready() {
                 return std::task::Poll::Ready(*number);
             }

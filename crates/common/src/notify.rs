@@ -13,8 +13,7 @@ const STATUS_EVERY: Duration = Duration::from_secs(5);
 /// Checks of the heartbeat per watchdog period.
 const CHECKS_PER_WATCHDOG_PERIOD: u32 = 4;
 
-/// True if a service manager expects notifications.
-pub(crate) fn is_managed() -> bool {
+pub(crate) fn has_service_manager() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -59,7 +58,7 @@ impl StatusReporter {
         heartbeat: Heartbeat,
         mut status: impl FnMut() -> String + Send + 'static,
     ) -> std::io::Result<Option<Self>> {
-        if !is_managed() {
+        if !has_service_manager() {
             return Ok(None);
         }
 

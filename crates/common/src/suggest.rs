@@ -1,15 +1,14 @@
 //! Finds the known name that is closest to a misspelled one, for the "did you mean" hints in errors about
 //! configuration keys, options and request fields.
 
-/// Only this many characters of a name are compared.
-const LONGEST: usize = 256;
+const MAX_COMPARED_CHARS: usize = 256;
 
-/// Names that are further apart than a few edits must be this alike (Jaro-Winkler), as an abbreviation is.
-const ALIKE: f64 = 0.88;
+/// Names that are further apart than a few edits need this Jaro-Winkler similarity, which an abbreviation reaches.
+const MIN_SIMILARITY: f64 = 0.88;
 
-/// Returns the known name closest to `name`: one that it [`misspells`], or else one that is much alike.
+/// Returns the known name closest to `name`: one that it [`misspells`], or else one that is very similar.
 pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    closest(name, known, ALIKE)
+    closest(name, known, MIN_SIMILARITY)
 }
 
 /// Returns the known name that is at most two edits away (one if `name` has at most four characters). Case is
@@ -18,26 +17,26 @@ pub fn misspells<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Op
     closest(name, known, 1.0)
 }
 
-fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64) -> Option<&'a str> {
-    let lower = |name: &str| name.to_lowercase().chars().take(LONGEST).collect::<String>();
+fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, min_similarity: f64) -> Option<&'a str> {
+    let lower = |name: &str| name.to_lowercase().chars().take(MAX_COMPARED_CHARS).collect::<String>();
     let wanted = lower(name);
-    let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
+    let max_edits = if wanted.chars().count() <= 4 { 1 } else { 2 };
 
     let score = |known: &'a str| {
-        // No likeness exceeds 1, so only edits count then, and the lengths alone can rule a name out.
-        if alike >= 1.0 && known.chars().count().abs_diff(name.chars().count()) > most {
+        // No similarity exceeds 1, so only edits count then, and the lengths alone can rule a name out.
+        if min_similarity >= 1.0 && known.chars().count().abs_diff(name.chars().count()) > max_edits {
             return None;
         }
 
         let other = lower(known);
-        let (edits, likeness) =
+        let (edits, similarity) =
             (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));
 
-        // Very short names resemble too many others to go by likeness.
-        let is_near = edits <= most || (likeness > alike && wanted.len() > 3);
+        // Very short names resemble too many others to go by similarity.
+        let is_near = edits <= max_edits || (similarity > min_similarity && wanted.len() > 3);
 
-        // The edits are capped, so that likeness alone ranks the names beyond the limit.
-        is_near.then_some((edits.min(most + 1), likeness, known))
+        // The edits are capped, so that similarity alone ranks the names beyond the limit.
+        is_near.then_some((edits.min(max_edits + 1), similarity, known))
     };
 
     let scored = known.into_iter().filter(|known| *known != name).filter_map(score);

@@ -15,10 +15,10 @@ pub fn causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let told = cause.to_string();
-        if !text.ends_with(&told) {
+        let message = cause.to_string();
+        if !text.ends_with(&message) {
             // Writing to a String cannot fail.
-            let _ = write!(text, ": {told}");
+            let _ = write!(text, ": {message}");
         }
         source = cause.source();
     }

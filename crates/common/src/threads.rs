@@ -15,27 +15,27 @@ use crate::simulator::{self, is_simulated};
 /// The default of actix, until an actor sets its own capacity.
 const MAILBOX: usize = 16;
 
-enum ThreadOrder {
+enum ThreadCommand {
     Run(BoxFuture<'static, ()>),
     Stop,
 }
 
-/// A thread for actors. It runs until [`Self::stop`], even without a handle, and ignores orders after that.
+/// A thread for actors. It runs until [`Self::stop`], even without a handle, and ignores commands after that.
 #[derive(Debug, Clone)]
 pub struct ActorThread {
     /// Like that of an `Arbiter`, this queue has no limit. Owners replace a thread that stops answering.
-    orders: mpsc::UnboundedSender<ThreadOrder>,
+    commands: mpsc::UnboundedSender<ThreadCommand>,
 }
 
 impl ActorThread {
     /// Requires a running actix system.
     pub fn start() -> Self {
-        let (orders, mut received) = mpsc::unbounded_channel();
+        let (commands, mut received) = mpsc::unbounded_channel();
         let main = async move {
             loop {
                 match received.recv().await {
-                    Some(ThreadOrder::Run(task)) => drop(spawn_local(task)),
-                    Some(ThreadOrder::Stop) => return,
+                    Some(ThreadCommand::Run(task)) => drop(spawn_local(task)),
+                    Some(ThreadCommand::Stop) => return,
                     None => std::future::pending().await,
                 }
             }
@@ -49,7 +49,7 @@ impl ActorThread {
                 Arbiter::current().stop();
             });
         }
-        Self { orders }
+        Self { commands }
     }
 
     /// Creates an actor on this thread, and starts it.
@@ -65,12 +65,12 @@ impl ActorThread {
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let _ = self.orders.send(ThreadOrder::Run(Box::pin(task)));
+        let _ = self.commands.send(ThreadCommand::Run(Box::pin(task)));
     }
 
     /// Ends the thread with its actors and tasks. A blocked thread ends when it wakes up.
     pub fn stop(&self) {
-        let _ = self.orders.send(ThreadOrder::Stop);
+        let _ = self.commands.send(ThreadCommand::Stop);
     }
 }
 

@@ -11,12 +11,12 @@ use comfy_table::{Cell, ColumnConstraint, ContentArrangement, Row, Table};
 
 /// The space between two columns.
 const GAP: usize = 2;
-/// A column with several words in a wider cell is free text, and is not narrowed below this.
-const MIN_TEXT: usize = 20;
+/// A column is free text if a cell with several words is wider than this. It is not narrowed below this width.
+const MIN_TEXT_WIDTH: usize = 20;
 /// A column with a wider cell is free text, even if that is one word. It has room for a key's fingerprint.
-const MAX_VALUE: usize = 64;
+const MAX_VALUE_WIDTH: usize = 64;
 /// The heading of the column that stays beside the first one for as long as possible.
-const STATE: &str = "STATE";
+const STATE_HEADING: &str = "STATE";
 
 pub(super) fn width_of(text: &str) -> usize {
     text.chars().count()
@@ -113,7 +113,7 @@ impl ColumnLayout {
     }
 }
 
-/// Moves columns below the rows until the others can fit, and then narrows the widest of those.
+/// Moves columns below the rows until the remaining ones can fit, and then narrows the widest of those.
 fn layout(table: &Table, terminal: usize, max_lines: usize) -> Vec<ColumnLayout> {
     let mut columns = measure(table, terminal, max_lines);
     let total = |columns: &[ColumnLayout], width: fn(&ColumnLayout) -> usize| {
@@ -124,7 +124,8 @@ fn layout(table: &Table, terminal: usize, max_lines: usize) -> Vec<ColumnLayout>
     while total(&columns, |column| column.min_width) > terminal {
         // The first column identifies the row.
         let movable = columns.iter_mut().filter(|column| column.place == Place::InRow).skip(1);
-        let Some(widest) = movable.max_by_key(|column| (column.heading != STATE, column.min_width)) else {
+        let Some(widest) = movable.max_by_key(|column| (column.heading != STATE_HEADING, column.min_width))
+        else {
             break;
         };
         widest.place = Place::Below;
@@ -152,8 +153,8 @@ fn measure(table: &Table, terminal: usize, max_lines: usize) -> Vec<ColumnLayout
         let heading = headings.next().unwrap_or_default();
         let cells: Vec<_> = table.column_cells_iter(at).flatten().map(Cell::content).collect();
 
-        let has_sentence = cells.iter().any(|cell| cell.contains(' ') && width_of(cell) > MIN_TEXT);
-        let is_text = heading != STATE && (has_sentence || (at > 0 && width > MAX_VALUE));
+        let has_sentence = cells.iter().any(|cell| cell.contains(' ') && width_of(cell) > MIN_TEXT_WIDTH);
+        let is_text = heading != STATE_HEADING && (has_sentence || (at > 0 && width > MAX_VALUE_WIDTH));
 
         let mut min_width = width;
         if is_text {
@@ -161,7 +162,7 @@ fn measure(table: &Table, terminal: usize, max_lines: usize) -> Vec<ColumnLayout
             let words = cells.iter().flat_map(|cell| cell.split_whitespace());
             let longest_word =
                 if max_lines == usize::MAX { words.map(width_of).max().unwrap_or(0) } else { 0 };
-            let usual = if at == 0 { terminal / 2 } else { MIN_TEXT };
+            let usual = if at == 0 { terminal / 2 } else { MIN_TEXT_WIDTH };
             min_width = usual.max(longest_word).max(width_of(&heading)).min(width);
         }
 

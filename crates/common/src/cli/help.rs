@@ -15,11 +15,11 @@ use super::screen::Terminal;
 use crate::fold::shell_words;
 
 const SMALL_SCREEN: Terminal = Terminal { width: 80, has_color: false };
-/// The height of that screen, without the line of the next prompt.
-const ROWS: usize = 23;
+/// Without the line of the next prompt.
+const SMALL_SCREEN_ROWS: usize = 23;
 const MIN_WIDTH: usize = 40;
 const MAX_WIDTH: usize = 100;
-/// With its indentation. A manual page indents it by seven more columns.
+/// Includes the indentation. A manual page indents examples by seven more columns.
 const EXAMPLE_WIDTH: usize = 70;
 
 /// The width at which clap wraps.
@@ -45,13 +45,13 @@ pub(super) fn with_examples(command: Command, name: &str, mut examples: Vec<&str
     }
 
     let width = EXAMPLE_WIDTH.min(width());
-    let examples: Vec<_> = examples.into_iter().map(|line| continued(line, width)).collect();
+    let examples: Vec<_> = examples.into_iter().map(|line| wrap_example(line, width)).collect();
     let notes = command.get_after_help().map_or_default(|notes| format!("\n\n{notes}"));
     command.after_help(format!("Examples:\n{}{notes}", examples.join("\n")))
 }
 
 /// Indents a command line, and continues it on further lines if it is long.
-fn continued(line: &str, width: usize) -> String {
+fn wrap_example(line: &str, width: usize) -> String {
     let mut text = " ".to_owned();
     let mut column = text.len();
 
@@ -83,9 +83,9 @@ fn arguments_of(line: &str, width: usize) -> Vec<String> {
 }
 
 /// The program's commands under the headings of its examples.
-fn groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command>)> {
-    let mut left: Vec<Command> = command.get_subcommands().cloned().collect();
-    left.push(Command::new("help").about("Print the help of a command"));
+fn command_groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command>)> {
+    let mut ungrouped: Vec<Command> = command.get_subcommands().cloned().collect();
+    ungrouped.push(Command::new("help").about("Print the help of a command"));
 
     let mut groups = Vec::new();
     let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();
@@ -96,8 +96,8 @@ fn groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command
         let is_last = sections.peek().is_none();
 
         let (group, rest): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
-        left = rest;
+            ungrouped.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
+        ungrouped = rest;
         if !group.is_empty() {
             groups.push((heading, group));
         }
@@ -107,11 +107,11 @@ fn groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command
 
 /// Returns the commands under their headings, followed by the heading of the options. clap itself supports
 /// only one heading for all commands.
-pub(super) fn grouped(command: &Command, examples: &str) -> String {
+pub(super) fn grouped_commands(command: &Command, examples: &str) -> String {
     let header = command.get_styles().get_header();
 
     let mut text = String::new();
-    for (heading, group) in groups(command, examples) {
+    for (heading, group) in command_groups(command, examples) {
         // A stand-in command with only this group lets clap format the list.
         let list = Command::new("list").disable_help_subcommand(true).subcommands(group);
         let list = list.term_width(width()).help_template("{subcommands}").render_help().ansi().to_string();
@@ -131,7 +131,7 @@ pub(super) fn needs_summary(error: &clap::Error, arguments: &[OsString]) -> bool
 
     let help = error.to_string();
     let is_too_wide = help.lines().any(|line| line.chars().count() > SMALL_SCREEN.width);
-    is_too_wide || help.lines().count() > ROWS
+    is_too_wide || help.lines().count() > SMALL_SCREEN_ROWS
 }
 
 /// The help of the command that `arguments` name, with as much as fits a small screen.
@@ -145,16 +145,16 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
     let about = command.get_about().map_or_default(ToString::to_string);
     let usage = command.clone().render_usage().to_string();
     let usage: String =
-        usage.replacen("Usage:", "", 1).lines().map(|line| hanging("Usage: ", line)).collect();
-    let head = format!("{}\n{usage}\n", hanging("", &about));
+        usage.replacen("Usage:", "", 1).lines().map(|line| hanging_indent("Usage: ", line)).collect();
+    let head = format!("{}\n{usage}\n", hanging_indent("", &about));
     let foot = format!("\n{}More: {name} --help\n", first_example(command));
 
     if std::ptr::eq(command, &raw const program) {
         return format!("{head}{headings}{foot}");
     }
 
-    let rows = ROWS.saturating_sub(SMALL_SCREEN.height(&head) + SMALL_SCREEN.height(&foot));
-    format!("{head}{}{foot}", list_within(&entries(command), rows))
+    let rows = SMALL_SCREEN_ROWS.saturating_sub(SMALL_SCREEN.height(&head) + SMALL_SCREEN.height(&foot));
+    format!("{head}{}{foot}", list_within(&help_entries(command), rows))
 }
 
 /// The innermost command that a command line names.
@@ -163,13 +163,13 @@ pub(super) fn named_command<'a>(program: &'a Command, arguments: &[OsString]) ->
 }
 
 fn list_of_groups(program: &Command, examples: &str) -> String {
-    let groups = groups(program, examples);
+    let groups = command_groups(program, examples);
     let indent = groups.iter().map(|(heading, _)| heading.len()).max().unwrap_or(0) + ":  ".len();
 
     let mut text = String::new();
     for (heading, group) in groups {
         let names: Vec<_> = group.iter().filter(|sub| !sub.is_hide_set()).map(Command::get_name).collect();
-        text.push_str(&hanging(&format!("{:indent$}", format!("{heading}:")), &names.join(", ")));
+        text.push_str(&hanging_indent(&format!("{:indent$}", format!("{heading}:")), &names.join(", ")));
     }
     text
 }
@@ -191,7 +191,7 @@ fn first_example(command: &Command) -> String {
 
 /// Name and description of the subcommands, arguments and options. Those that the command shares with others
 /// have a heading or are global, and are left out unless they are required.
-fn entries(command: &Command) -> Vec<(String, String)> {
+fn help_entries(command: &Command) -> Vec<(String, String)> {
     let describe = |text: Option<&StyledStr>| text.map_or_default(ToString::to_string);
     let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
     let subcommands = subcommands.map(|sub| (sub.get_name().to_owned(), describe(sub.get_about())));
@@ -224,12 +224,14 @@ fn list_within(entries: &[(String, String)], rows: usize) -> String {
     let lists = (0..=entries.len()).rev().map(|count| {
         let (described, rest) = entries.split_at(count);
         let indent = described.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + "  ".len();
-        let mut text: String =
-            described.iter().map(|(name, about)| hanging(&format!("  {name:indent$}"), about)).collect();
+        let mut text: String = described
+            .iter()
+            .map(|(name, about)| hanging_indent(&format!("  {name:indent$}"), about))
+            .collect();
 
         if !rest.is_empty() {
             let names: Vec<_> = rest.iter().filter_map(|(name, _)| name.split([' ', '[']).next()).collect();
-            text.push_str(&hanging("  Also: ", &names.join(", ")));
+            text.push_str(&hanging_indent("  Also: ", &names.join(", ")));
         }
         text
     });
@@ -237,7 +239,7 @@ fn list_within(entries: &[(String, String)], rows: usize) -> String {
 }
 
 /// Wraps `text` into the columns to the right of `start`.
-fn hanging(start: &str, text: &str) -> String {
+fn hanging_indent(start: &str, text: &str) -> String {
     let lines = wrap(text, SMALL_SCREEN.width.min(width()).saturating_sub(start.len()), usize::MAX);
     format!("{start}{}\n", lines.join(&format!("\n{:1$}", "", start.len())))
 }
@@ -252,7 +254,7 @@ mod tests {
             r#"quartermaster reprovision --expires-within 30d --reason "the CA was replaced" --dry-run"#;
 
         assert_eq!(
-            continued(line, EXAMPLE_WIDTH),
+            wrap_example(line, EXAMPLE_WIDTH),
             "  quartermaster reprovision --expires-within 30d \\\n    --reason \"the CA was replaced\" --dry-run"
         );
     }

@@ -33,7 +33,7 @@ impl Out {
         self.bytes(text.as_bytes());
     }
 
-    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would interpret,
+    /// Writes JSON, or a report with untrusted text. Characters that JSON allows but a terminal would interpret,
     /// such as U+009B and U+202E, are written as JSON's escapes.
     pub fn escaped(&mut self, text: &str) {
         let mut safe = String::with_capacity(text.len());
@@ -63,8 +63,8 @@ impl Out {
 
 /// True if both refer to the same file.
 pub fn same_file(one: impl AsFd, other: impl AsFd) -> bool {
-    let place = |file: BorrowedFd<'_>| fstat(file).map(|about| (about.st_dev, about.st_ino));
-    place(one.as_fd()).is_ok_and(|one| place(other.as_fd()) == Ok(one))
+    let file_id = |file: BorrowedFd<'_>| fstat(file).map(|stat| (stat.st_dev, stat.st_ino));
+    file_id(one.as_fd()).is_ok_and(|one| file_id(other.as_fd()) == Ok(one))
 }
 
 /// Whether the environment, given as the values of its variables, allows colour on a terminal.

@@ -16,7 +16,7 @@ use super::out::{Out, allows_color, say};
 use super::{help, suggestions};
 use crate::exit::Exit;
 use crate::fold::fold_for_stdout;
-use crate::init::if_first_process;
+use crate::init::run_as_init_if_pid_1;
 use crate::telemetry;
 use crate::telemetry::{LogConfig, LogFormat, LogLevel, LogTarget};
 
@@ -82,11 +82,11 @@ pub struct LogArgs {
 
 /// Prepares the process and runs its command.
 pub fn start<P: Program>() -> ExitCode {
-    // First of all, because every command handles secrets, at least a login.
+    // First of all, because every command handles secrets, at least its credentials.
     forbid_core_files();
 
     // As process 1 of a container, this process only acts as init, and runs the command in a child.
-    if let Some(code) = if_first_process() {
+    if let Some(code) = run_as_init_if_pid_1() {
         return code;
     }
 
@@ -136,7 +136,10 @@ fn run<P: Program>() -> Exit {
         }
         Err(mut error) => {
             if matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
-                suggestions::improve(&mut error, help::named_command(&definition::<P>(), &arguments));
+                suggestions::replace_suggestions(
+                    &mut error,
+                    help::named_command(&definition::<P>(), &arguments),
+                );
             }
             print_error(&error);
             // Help and version are successful output.
@@ -189,7 +192,7 @@ pub fn definition<P: Program>() -> clap::Command {
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.
     let command = help::with_examples(command, P::NAME, examples.collect()).after_help(P::NOTES);
 
-    let commands = help::grouped(&command, P::EXAMPLES);
+    let commands = help::grouped_commands(&command, P::EXAMPLES);
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{{options}}{{after-help}}"
     ))

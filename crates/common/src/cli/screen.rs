@@ -16,10 +16,10 @@ const RED: &str = "1;31";
 const GREEN: &str = "1;32";
 const YELLOW: &str = "1;33";
 const CYAN: &str = "36";
-/// If examples would be narrower beside the fixes, those get lines of their own.
-const MIN_EXAMPLE: usize = 45;
-/// If examples would be narrower beside the labels, they get lines of their own too.
-const MIN_CUT_EXAMPLE: usize = 30;
+/// Below this width, the fixes get lines of their own.
+const MIN_EXAMPLE_BESIDE_FIX: usize = 45;
+/// Below this width, the examples get lines of their own too.
+const MIN_EXAMPLE_BESIDE_LABELS: usize = 30;
 
 /// Standard output, if it is a terminal.
 #[derive(Debug, Clone, Copy)]
@@ -112,7 +112,7 @@ pub struct Screen {
     pub is_good: bool,
     /// Says whether all is well.
     pub headline: String,
-    /// Whose status this is.
+    /// Names the instance or deployment that this status is about.
     pub context: String,
     /// Problems of the whole deployment, each with its fix. The text is empty if the headline has said it.
     pub troubles: Vec<(String, String)>,
@@ -125,8 +125,8 @@ pub struct Screen {
     pub notes: Vec<(&'static str, String)>,
 }
 
-fn cut(text: &str, most: usize) -> String {
-    if width_of(text) <= most { text.to_owned() } else { wrap(text, most, 1).concat() }
+fn truncate(text: &str, max_width: usize) -> String {
+    if width_of(text) <= max_width { text.to_owned() } else { wrap(text, max_width, 1).concat() }
 }
 
 /// Breaks lines between words. `indent` is the column at which the text starts.
@@ -140,20 +140,25 @@ impl Screen {
         self.render_with(if self.is_good { Mark::Good } else { Mark::Bad }, terminal)
     }
 
-    /// Leaves out the least important entries until the screen fits into `rows`. The command `all` shows
-    /// them.
-    pub fn render_within(mut self, mark: Mark, terminal: Terminal, rows: usize, all: &str) -> String {
+    /// Leaves out the least important entries until the screen fits into `rows`.
+    pub fn render_within(
+        mut self,
+        mark: Mark,
+        terminal: Terminal,
+        rows: usize,
+        show_all_command: &str,
+    ) -> String {
         let mut text = self.render_with(mark, terminal);
 
-        // If the screen must be rendered again, no single trouble may take up much of it.
+        // If the screen must be rendered again, no single problem may take up much of it.
         for (trouble, _) in &mut self.troubles {
-            *trouble = cut(trouble, 3 * terminal.width);
+            *trouble = truncate(trouble, 3 * terminal.width);
         }
 
         let mut left_out = 0;
-        while terminal.height(&text) > rows && self.drop_last() {
+        while terminal.height(&text) > rows && self.drop_least_important() {
             left_out += 1;
-            let more = fold(&format!("  … and {left_out} more: {all}\n"), terminal.width);
+            let more = fold(&format!("  … and {left_out} more: {show_all_command}\n"), terminal.width);
             text = self.render_with(mark, terminal) + more.as_str();
         }
 
@@ -161,7 +166,7 @@ impl Screen {
     }
 
     /// Drops a note, or else the end of the longer list. Returns false if there is nothing to drop.
-    fn drop_last(&mut self) -> bool {
+    fn drop_least_important(&mut self) -> bool {
         if self.notes.pop().is_some() {
             true
         } else if self.troubles.len() > self.problems.len() {
@@ -227,15 +232,15 @@ impl Screen {
         };
         let rows: Vec<_> = [head].into_iter().chain(self.problems.iter().map(cells)).collect();
 
-        // The widths of the columns. The first three and their gaps are fixed, and examples get the rest. `beside` is
-        // what remains for them if the fixes fit on the same line.
-        let [counts, firsts, seconds, examples, fixes] = [0, 1, 2, 3, 4].map(|at| {
+        // The first three columns and their gaps have fixed widths, and examples get the rest.
+        let [counts, first_width, second_width, examples, fix_width] = [0, 1, 2, 3, 4].map(|at| {
             rows.iter().filter_map(|row| row.get(at)).map(|cell| width_of(cell)).max().unwrap_or(0)
         });
-        let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
-        let beside = room.checked_sub(fixes + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
-        let is_stacked = room < examples.min(MIN_CUT_EXAMPLE);
-        let examples = beside.unwrap_or(room).min(examples);
+        let room = terminal.width.saturating_sub(counts + first_width + second_width + 8);
+        let room_beside_fixes =
+            room.checked_sub(fix_width + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE_BESIDE_FIX));
+        let is_stacked = room < examples.min(MIN_EXAMPLE_BESIDE_LABELS);
+        let examples = room_beside_fixes.unwrap_or(room).min(examples);
 
         let mut out = String::new();
         for (at, [count, first, second, example, fix]) in rows.iter().enumerate() {
@@ -245,17 +250,17 @@ impl Screen {
                 let _ = if at == 0 {
                     writeln!(out, "{}", terminal.paint(BOLD, &labels))
                 } else {
-                    let example = cut(example, terminal.width.saturating_sub(4));
+                    let example = truncate(example, terminal.width.saturating_sub(4));
                     let fix = terminal.paint(CYAN, &wrapped(fix, 6, terminal));
                     writeln!(out, "{labels}\n    {example}\n    → {fix}")
                 };
                 continue;
             }
 
-            let example = cut(example, examples);
+            let example = truncate(example, examples);
             let start = format!("{labels}  {example}");
             let pad = " ".repeat(examples.saturating_sub(width_of(&example)) + 2);
-            let line = match (at, beside) {
+            let line = match (at, room_beside_fixes) {
                 (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{fix}")),
                 (0, None) => terminal.paint(BOLD, &start),
                 (_, Some(_)) => format!("{start}{pad}{}", terminal.paint(CYAN, fix)),

@@ -46,7 +46,7 @@ const DISRUPTIVE: &[&str] = &[
 ];
 
 /// Replaces the suggestions in the error for an unknown subcommand or value of `parent`. Other errors stay as they are.
-pub(super) fn improve(error: &mut clap::Error, parent: &Command) {
+pub(super) fn replace_suggestions(error: &mut clap::Error, parent: &Command) {
     // The action of `rotate` is a value.
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidValue)
         && let Some(ContextValue::String(similar)) = error.get(ContextKind::SuggestedValue)

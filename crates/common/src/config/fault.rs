@@ -91,9 +91,9 @@ pub struct ConfigSchema {
     /// The keys of both files whose values are secrets.
     pub secret_keys: &'static [&'static str],
     /// The keys of the Choria Provisioner, whose files have to keep working. An unknown key is only a warning if it
-    /// is beside these, and resembles none of the other keys.
+    /// is in the same map as these, and resembles none of our own keys.
     pub inherited_keys: &'static [&'static str],
-    /// The advice for a key that is like no other.
+    /// The advice for a key that resembles no known key.
     pub unknown_key_help: &'static str,
 }
 
@@ -112,7 +112,8 @@ pub struct Faults {
     texts: BTreeMap<PathBuf, String>,
     places: BTreeMap<String, (PathBuf, TextPosition)>,
     files: Box<ConfigFiles>,
-    /// The unknown keys that are errors. They may be meant for a feature that is used, so they are never excused.
+    /// The unknown keys that are errors. They may be meant for a feature that is used, so [`Self::excuse`] never
+    /// turns them into warnings.
     refused_keys: Vec<String>,
     /// The kind of the problems that are added next.
     kind: FaultKind,
@@ -157,7 +158,7 @@ impl Faults {
         self.mask(&file, place);
     }
 
-    pub(super) fn locate(&mut self, key: &str, place: TextPosition) {
+    pub(super) fn add_yaml_place(&mut self, key: &str, place: TextPosition) {
         let file = self.files.yaml.clone();
         self.add_place(key, &file, place);
     }
@@ -325,21 +326,21 @@ impl Faults {
 /// looks at the text, so it also works for invalid files.
 fn mask_secrets(text: &str, keys: &[&str]) -> String {
     let mut masked = String::with_capacity(text.len());
-    let mut block: Option<usize> = None;
+    let mut secret_indent: Option<usize> = None;
 
     for line in text.split_inclusive('\n') {
         let indent = line.len().saturating_sub(line.trim_start().len());
-        if block.is_some_and(|outer| indent > outer || line.trim().is_empty()) {
+        if secret_indent.is_some_and(|outer| indent > outer || line.trim().is_empty()) {
             push_masked(&mut masked, line);
             continue;
         }
 
-        block = None;
-        if let Some(at) = secret_value(line, keys) {
+        secret_indent = None;
+        if let Some(at) = secret_value_offset(line, keys) {
             let (shown, hidden) = line.split_at_checked(at).unwrap_or((line, ""));
             masked.push_str(shown);
             push_masked(&mut masked, hidden);
-            block = Some(indent);
+            secret_indent = Some(indent);
         } else {
             masked.push_str(line);
         }
@@ -356,7 +357,7 @@ fn push_masked(out: &mut String, text: &str) {
 }
 
 /// Finds the value of a secret key in `line`: it follows the `:` or `=` after the key as a whole word.
-fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
+fn secret_value_offset(line: &str, keys: &[&str]) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let mut first: Option<usize> = None;
 
@@ -369,8 +370,9 @@ fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
             let before = lower.get(..at).and_then(|text| text.chars().next_back());
             let after = lower.get(at.saturating_add(key.len())..).unwrap_or_default();
             let trimmed = after.trim_start_matches(['"', '\'', ' ', '\t']);
-            let whole = before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != '.' && c != '-');
-            if whole && (trimmed.starts_with(':') || trimmed.starts_with('=')) {
+            let is_whole_word =
+                before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != '.' && c != '-');
+            if is_whole_word && (trimmed.starts_with(':') || trimmed.starts_with('=')) {
                 let value = lower.len().saturating_sub(trimmed.len()).saturating_add(1);
                 first = Some(first.map_or(value, |known| known.min(value)));
             }

@@ -180,7 +180,7 @@ macro_rules! section {
                         // The name after `as` if there is one, or else that of the field.
                         let key = [$($written,)? stringify!($key)][0];
                         let value = map.read(key);
-                        $( let value = value.filter(|value| map.is_within(key, value, &section.$key, &($range))); )?
+                        $( let value = value.filter(|value| map.check_range(key, value, &section.$key, &($range))); )?
                         if let Some(value) = value {
                             section.$key = value;
                         }
@@ -193,14 +193,14 @@ macro_rules! section {
                 }
 
                 fn keys(path: &str, keys: &mut Vec<KeyDefinition>) {
-                    let unset = Self::default();
+                    let default = Self::default();
                     $(
                         add_key(
                             keys,
                             (path, [$($written,)? stringify!($key)][0]),
                             concat!($( $doc ),+),
-                            [$( $crate::config::setting::range_text(&unset.$key, &($range)), )? String::new()].concat(),
-                            &unset.$key,
+                            [$( $crate::config::setting::range_text(&default.$key, &($range)), )? String::new()].concat(),
+                            &default.$key,
                             concat!("" $(, $example)?),
                         );
                     )+
@@ -284,7 +284,7 @@ pub fn read_choice<T: Choice + SettingType>(key: &str, node: YamlNode, faults: &
 pub fn range_text<T: SettingType>(_: &T, range: &impl RangeBounds<T>) -> String {
     use std::ops::Bound::{Excluded, Included, Unbounded};
     let limit = |bound| match bound {
-        Included(value) | Excluded(value) => Some(shown(&T::show(value))),
+        Included(value) | Excluded(value) => Some(value_text(&T::show(value))),
         Unbounded => None,
     };
 
@@ -296,7 +296,7 @@ pub fn range_text<T: SettingType>(_: &T, range: &impl RangeBounds<T>) -> String 
     }
 }
 
-fn shown(value: &Json) -> String {
+fn value_text(value: &Json) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -367,7 +367,7 @@ impl<'f> Map<'f> {
 
         let (written, node) = found.remove(at);
         let path = join(&self.path, key);
-        self.faults.locate(&path, written.place);
+        self.faults.add_yaml_place(&path, written.place);
 
         if written.text != key {
             let what = format!("the key is written `{}`", written.text);
@@ -388,30 +388,32 @@ impl<'f> Map<'f> {
         }
 
         // The problems above point at the key. Later ones are about its value.
-        self.faults.locate(&path, node.position(&written));
+        self.faults.add_yaml_place(&path, node.position(&written));
         Some(node)
     }
 
     /// Reports a value outside of its range.
-    pub fn is_within<T: SettingType + PartialOrd>(
+    pub fn check_range<T: SettingType + PartialOrd>(
         &mut self,
         key: &str,
         value: &T,
         default: &T,
         range: &impl RangeBounds<T>,
     ) -> bool {
-        let is_within = range.contains(value);
-
-        if !is_within {
-            let what =
-                format!("the value must be {} but is {}", range_text(value, range), shown(&value.show()));
+        let is_in_range = range.contains(value);
+        if !is_in_range {
+            let what = format!(
+                "the value must be {} but is {}",
+                range_text(value, range),
+                value_text(&value.show())
+            );
             let help = match default.show() {
                 Json::Null => "remove the key to use the default".to_owned(),
-                default => format!("the default is {}", shown(&default)),
+                default => format!("the default is {}", value_text(&default)),
             };
             self.faults.error(&join(&self.path, key), what, &help);
         }
-        is_within
+        is_in_range
     }
 
     /// Reports all keys that were not read as unknown.
@@ -422,19 +424,20 @@ impl<'f> Map<'f> {
 
         for (key, _) in &self.entries {
             let path = join(&self.path, &key.text);
-            self.faults.locate(&path, key.place);
-            let similar = nearest(&self.path, &self.known, schema.keys, &key.text);
+            self.faults.add_yaml_place(&path, key.place);
+            let similar = nearest_key(&self.path, &self.known, schema.keys, &key.text);
             let help = match &similar {
                 Some(known) => format!("did you mean `{known}`?"),
                 None => schema.unknown_key_help.to_owned(),
             };
 
             // The keys in sections have short and common names, so only an exact one counts as misplaced.
-            let is_meant = |known: &str| match known.rsplit_once('.') {
+            let is_intended_key = |known: &str| match known.rsplit_once('.') {
                 Some((_, name)) => [known, name].iter().any(|form| form.eq_ignore_ascii_case(&key.text)),
                 None => true,
             };
-            let resembles_own_key = similar.is_some_and(|known| !is_inherited(&known) && is_meant(&known));
+            let resembles_own_key =
+                similar.is_some_and(|known| !is_inherited(&known) && is_intended_key(&known));
             if self.faults.strict || is_own_section || resembles_own_key {
                 self.faults.refuse_unknown(&path, &help);
             } else {
@@ -447,8 +450,8 @@ impl<'f> Map<'f> {
 /// Finds the known key most similar to `written` and returns its path. A key with exactly this name in
 /// another map comes first, because it is probably just misplaced. Then come similar keys of the same map,
 /// and last similar ones elsewhere.
-fn nearest(path: &str, known: &[&str], all: &[KeyDefinition], written: &str) -> Option<String> {
-    // From other maps, only consider those without names chosen by the site.
+fn nearest_key(path: &str, known: &[&str], all: &[KeyDefinition], written: &str) -> Option<String> {
+    // From other maps, only consider those without names chosen by the user.
     let elsewhere = all.iter().map(|key| key.path.as_str()).filter(|path| path.matches('.').count() < 2);
     let name_of = |path: &'_ str| path.rsplit('.').next().unwrap_or_default().to_owned();
     let with_name = |name: &str| elsewhere.clone().find(|path| *path == name || name_of(path) == name);
@@ -465,13 +468,13 @@ pub fn text(key: &str, node: YamlNode, faults: &mut Faults) -> Option<String> {
     match node.value {
         YamlValue::Text(text) => Some(text),
         YamlValue::List(_) | YamlValue::Map(_) => {
-            wrong(key, &node.value, "text", "write a single value after the colon", faults)
+            reject_type(key, &node.value, "text", "write a single value after the colon", faults)
         }
-        _ => wrong(key, &node.value, "text", "put the value in quotes", faults),
+        _ => reject_type(key, &node.value, "text", "put the value in quotes", faults),
     }
 }
 
-pub(crate) fn wrong<T>(
+pub(crate) fn reject_type<T>(
     key: &str,
     value: &YamlValue,
     wanted: &str,

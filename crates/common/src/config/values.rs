@@ -13,7 +13,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value as Json;
 
 use super::fault::{Faults, TextPosition};
-use super::setting::{KeyDefinition, SettingType, join, text, wrong};
+use super::setting::{KeyDefinition, SettingType, join, reject_type, text};
 use super::yaml::{YamlNode, YamlValue};
 use crate::duration::{parse_duration, show_duration};
 use crate::telemetry::{LogLevel, LogTarget};
@@ -31,9 +31,9 @@ impl SettingType for bool {
         match &node.value {
             YamlValue::Bool(value) => Some(*value),
             YamlValue::Text(text) if words.contains(&text.to_ascii_lowercase().as_str()) => {
-                wrong(key, &node.value, "true or false", "remove the quotes", faults)
+                reject_type(key, &node.value, "true or false", "remove the quotes", faults)
             }
-            _ => wrong(key, &node.value, "true or false", "write `true` or `false`", faults),
+            _ => reject_type(key, &node.value, "true or false", "write `true` or `false`", faults),
         }
     }
 
@@ -74,9 +74,9 @@ fn integer(key: &str, node: &YamlNode, faults: &mut Faults) -> Option<i64> {
             format!("{number:.0}").parse().ok()
         }
         YamlValue::Text(text) if text.trim().parse::<i64>().is_ok() => {
-            wrong(key, &node.value, "a whole number", "remove the quotes", faults)
+            reject_type(key, &node.value, "a whole number", "remove the quotes", faults)
         }
-        _ => wrong(key, &node.value, "a whole number", "write digits only", faults),
+        _ => reject_type(key, &node.value, "a whole number", "write digits only", faults),
     }
 }
 
@@ -123,7 +123,7 @@ impl SettingType for SecretString {
             // These are environment variables for a program. All count as secrets, but many are plain numbers
             // such as a port, which need no quotes.
             YamlValue::Integer(number) if key.contains(".env.set.") => Some(number.to_string().into()),
-            // Not `wrong`, whose message would show the secret.
+            // Not `reject_type`, whose message would show the secret.
             other => {
                 let what = format!("the value must be text but is {}", other.kind());
                 faults.reject(key, what, "put the value in quotes")
@@ -158,7 +158,7 @@ impl SettingType for Duration {
         if let YamlValue::Integer(number) = node.value {
             let name = key.rsplit('.').next().unwrap_or(key);
             let help = format!("add a unit: `{name}: {number}s` or `{name}: {number}m`");
-            return wrong(key, &node.value, "a duration", &help, faults);
+            return reject_type(key, &node.value, "a duration", &help, faults);
         }
 
         match parse_duration(&text(key, node, faults)?) {
@@ -209,7 +209,13 @@ impl<T: SettingType> SettingType for Vec<T> {
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let YamlValue::List(items) = node.value else {
-            return wrong(key, &node.value, "a list", "start each entry on its own line with `- `", faults);
+            return reject_type(
+                key,
+                &node.value,
+                "a list",
+                "start each entry on its own line with `- `",
+                faults,
+            );
         };
 
         let read = |(index, item): (usize, YamlNode)| {
@@ -234,7 +240,7 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let YamlValue::Map(entries) = node.value else {
             let help = "write one `name: value` pair per line";
-            return wrong(key, &node.value, "a mapping", help, faults);
+            return reject_type(key, &node.value, "a mapping", help, faults);
         };
 
         let mut found = Self::new();
@@ -273,15 +279,15 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
     }
 }
 
-/// Reads an entry of a list or map. One without a value has no default to fall back on, so it is read as a
-/// section with no keys set, or else as empty text. Only for a provider is null a value of its own.
+/// Reads an entry of a list or map. An entry without a value has no default to fall back on, so it is read as a
+/// section with no keys set, or else as empty text. Only free-form data for a provider can be null.
 fn read_entry<T: SettingType>(
     path: &str,
     place: TextPosition,
     mut node: YamlNode,
     faults: &mut Faults,
 ) -> Option<T> {
-    faults.locate(path, place);
+    faults.add_yaml_place(path, place);
     if node.value == YamlValue::Null && T::KIND != ProviderValue::KIND {
         node.value =
             if T::KIND.is_empty() { YamlValue::Map(Vec::new()) } else { YamlValue::Text(String::new()) };
@@ -294,7 +300,7 @@ impl SettingType for ProviderValue {
     const KIND: &'static str = "any";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        locate_all(key, &node, faults);
+        add_nested_places(key, &node, faults);
         Some(provider_value(node.value))
     }
 
@@ -304,20 +310,20 @@ impl SettingType for ProviderValue {
 }
 
 /// Records the positions of all nested values, so that later checks can point at them.
-fn locate_all(key: &str, node: &YamlNode, faults: &mut Faults) {
+fn add_nested_places(key: &str, node: &YamlNode, faults: &mut Faults) {
     match &node.value {
         YamlValue::Map(entries) => {
             for (name, node) in entries {
                 let path = join(key, &name.text);
-                faults.locate(&path, node.position(name));
-                locate_all(&path, node, faults);
+                faults.add_yaml_place(&path, node.position(name));
+                add_nested_places(&path, node, faults);
             }
         }
         YamlValue::List(items) => {
             for (index, item) in items.iter().enumerate() {
                 let path = format!("{key}[{index}]");
-                faults.locate(&path, item.place);
-                locate_all(&path, item, faults);
+                faults.add_yaml_place(&path, item.place);
+                add_nested_places(&path, item, faults);
             }
         }
         _ => {}
@@ -352,7 +358,7 @@ impl SettingType for HiddenMembers {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         hide_all(&node, faults);
         if !matches!(node.value, YamlValue::Map(_)) {
-            // Not `wrong`, whose message would show the value.
+            // Not `reject_type`, whose message would show the value.
             let what = format!("the value must be a mapping but is {}", node.value.kind());
             return faults.reject(key, what, "write its keys on the following lines, indented with spaces");
         }

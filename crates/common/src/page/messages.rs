@@ -5,28 +5,28 @@ use maud::{Html, html};
 use super::{MAX_TEXT, Text};
 
 /// A time with the punctuation around it. A longer word must be able to break on a narrow screen.
-const MAX_TIME: usize = "(2000-01-01T00:00:00Z),".len();
+const MAX_TIME_LENGTH: usize = "(2000-01-01T00:00:00Z),".len();
 
-/// A browser breaks lines after hyphens, so the words that `is_whole` selects are marked.
-fn words(text: &str, is_whole: fn(&str) -> bool) -> Html {
+/// A browser breaks lines after hyphens, so the words that `must_not_break` selects are marked.
+fn words(text: &str, must_not_break: fn(&str) -> bool) -> Html {
     html! {
         @for (at, word) in text.split(' ').enumerate() {
             @if at > 0 { " " }
-            @if is_whole(word) { span.whole { (Text(word)) } } @else { (Text(word)) }
+            @if must_not_break(word) { span.whole { (Text(word)) } } @else { (Text(word)) }
         }
     }
 }
 
 fn is_date(word: &str) -> bool {
     let year = word.trim_start_matches('(').split_once('-').map_or("", |(year, _)| year);
-    year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit()) && word.len() <= MAX_TIME
+    year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit()) && word.len() <= MAX_TIME_LENGTH
 }
 
 fn code(text: &str) -> Html {
     html! { code { (words(text, |word| word.starts_with("--"))) } }
 }
 
-/// Advice on how to fix a problem. All from the first name of a known program on is shown as a command,
+/// Advice on how to fix a problem. The text from the first name of a known program onward is shown as a command,
 /// unless backticks already mark the code there, or the text must be truncated as a whole.
 pub fn fix(text: &str) -> Html {
     let programs = ["systemctl ", "quartermaster ", "quartermaster-mesh "];
@@ -47,8 +47,8 @@ pub fn with_code(text: &str) -> Html {
     }
 
     html! {
-        @for (at, piece) in text.split('`').enumerate() {
-            @if at % 2 == 1 { (code(piece)) } @else { (words(piece, is_date)) }
+        @for (at, part) in text.split('`').enumerate() {
+            @if at % 2 == 1 { (code(part)) } @else { (words(part, is_date)) }
         }
     }
 }
@@ -75,8 +75,8 @@ mod tests {
 
     #[test]
     fn long_messages_are_truncated() {
-        for piece in ["`a` ", "quartermaster a "] {
-            assert!(fix(&piece.repeat(MAX_TEXT)).into_string().len() < MAX_TEXT + 30);
+        for part in ["`a` ", "quartermaster a "] {
+            assert!(fix(&part.repeat(MAX_TEXT)).into_string().len() < MAX_TEXT + 30);
         }
     }
 }

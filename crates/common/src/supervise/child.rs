@@ -32,7 +32,7 @@ pub enum PingOutcome {
 pub trait SupervisedChild: Send {
     fn name(&self) -> &'static str;
     /// The name of the child below which this one runs, if any. It ends when that one ends.
-    fn under(&self) -> Option<&'static str>;
+    fn runs_below(&self) -> Option<&'static str>;
     fn policy(&self) -> RestartPolicy;
     /// Starts a new instance. Abandons the old one, if any.
     fn start(&mut self, notice: ExitNotice);
@@ -50,7 +50,7 @@ pub struct ChildSpec<A: Actor<Context = Context<A>>> {
     slot: Slot<A>,
     policy: RestartPolicy,
     factory: Factory<A>,
-    under: Option<&'static str>,
+    runs_below: Option<&'static str>,
     instance: Option<(Addr<A>, ActorThread)>,
 }
 
@@ -62,13 +62,13 @@ impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
         policy: RestartPolicy,
         factory: impl Fn(ExitNotice) -> A + Send + Sync + 'static,
     ) -> Self {
-        Self { slot, policy, factory: Arc::new(factory), under: None, instance: None }
+        Self { slot, policy, factory: Arc::new(factory), runs_below: None, instance: None }
     }
 
     /// Makes the child depend on the one with this name: it starts after it and ends with it.
     #[must_use]
     pub const fn below(mut self, owner: &'static str) -> Self {
-        self.under = Some(owner);
+        self.runs_below = Some(owner);
         self
     }
 
@@ -100,8 +100,8 @@ where
         self.slot.name()
     }
 
-    fn under(&self) -> Option<&'static str> {
-        self.under
+    fn runs_below(&self) -> Option<&'static str> {
+        self.runs_below
     }
 
     fn policy(&self) -> RestartPolicy {

@@ -49,8 +49,8 @@ pub fn force<A: Actor<Context = Context<A>>>(me: &A, ending: Ending, ctx: &mut C
         Ending::BlockThread => {
             let system = System::current().id();
             let mut guard = releases();
-            let seen = guard.get(&system).copied();
-            RELEASED.wait_while(&mut guard, |now| now.get(&system).copied() == seen);
+            let releases_before = guard.get(&system).copied();
+            RELEASED.wait_while(&mut guard, |now| now.get(&system).copied() == releases_before);
         }
     }
 }

@@ -45,10 +45,10 @@ impl SupervisorHandle {
         SupervisorEnded
     }
 
-    /// Stops all children, the last started first. A child that takes longer than `each` is abandoned. Returns the
-    /// names of the abandoned children, or `None` if the supervisor was already gone.
-    pub async fn stop(&self, each: Duration) -> Option<Vec<&'static str>> {
-        self.addr.send(StopAll { each }).await.ok()
+    /// Stops all children, the last started first. A child that takes longer than `timeout_per_child` is
+    /// abandoned. Returns the names of the abandoned children, or `None` if the supervisor was already gone.
+    pub async fn stop(&self, timeout_per_child: Duration) -> Option<Vec<&'static str>> {
+        self.addr.send(StopAll { timeout_per_child }).await.ok()
     }
 
     /// Makes the supervisor itself end in the given way.

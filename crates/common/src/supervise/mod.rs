@@ -83,8 +83,8 @@ struct MonitoredChild {
     status: ChildSnapshot,
     /// Start of the latest instance.
     started: Instant,
-    /// Number of endings without a stable run between them.
-    streak: u32,
+    /// A stable run resets this count.
+    endings_in_a_row: u32,
     awaits_ping: bool,
     /// The last ping found the mailbox closed.
     was_closed: bool,
@@ -102,7 +102,15 @@ impl MonitoredChild {
             last_decision: String::new(),
         };
         let started = Instant::now();
-        Self { spec, status, started, streak: 0, awaits_ping: false, was_closed: false, permit: None }
+        Self {
+            spec,
+            status,
+            started,
+            endings_in_a_row: 0,
+            awaits_ping: false,
+            was_closed: false,
+            permit: None,
+        }
     }
 
     const fn is_running(&self) -> bool {
@@ -122,19 +130,21 @@ impl MonitoredChild {
             self.awaits_ping = true;
             let id = self.status.child;
             ctx.spawn(
-                wrap_future(ping).map(move |outcome, me: &mut Supervisor, ctx| me.pinged(id, outcome, ctx)),
+                wrap_future(ping)
+                    .map(move |outcome, me: &mut Supervisor, ctx| me.handle_ping_outcome(id, outcome, ctx)),
             );
         }
     }
 
     /// Records the end of the running instance. Returns the delay of the next start.
     fn record_end(&mut self, cause: ExitCause, detail: Option<String>) -> Duration {
-        self.streak = if self.started.elapsed() >= STABLE_RUN { 1 } else { self.streak.saturating_add(1) };
+        self.endings_in_a_row =
+            if self.started.elapsed() >= STABLE_RUN { 1 } else { self.endings_in_a_row.saturating_add(1) };
         if let Some(count) = self.status.endings.get_mut(cause.index()) {
             *count = count.saturating_add(1);
         }
 
-        let delay = self.spec.policy().delay(self.streak, rand::random());
+        let delay = self.spec.policy().delay(self.endings_in_a_row, rand::random());
         self.abandon(ChildState::Waiting { delay });
         self.permit = None;
 
@@ -142,7 +152,11 @@ impl MonitoredChild {
         self.status.last_decision = if delay.is_zero() {
             format!("{cause} after a stable run: restarting immediately{detail}")
         } else {
-            format!("{cause}, {} in a row: restarting in {} ms{detail}", self.streak, delay.as_millis())
+            format!(
+                "{cause}, {} in a row: restarting in {} ms{detail}",
+                self.endings_in_a_row,
+                delay.as_millis()
+            )
         };
         delay
     }
@@ -190,7 +204,7 @@ impl Supervisor {
 
     /// The children directly below `owner`, or those at the top.
     fn names_below(&self, owner: Option<&str>) -> Vec<&'static str> {
-        let below = self.children.iter().filter(|child| child.spec.under() == owner);
+        let below = self.children.iter().filter(|child| child.spec.runs_below() == owner);
         below.map(|child| child.spec.name()).collect()
     }
 
@@ -222,7 +236,7 @@ impl Supervisor {
         }
     }
 
-    fn pinged(&mut self, id: ChildId, outcome: PingOutcome, ctx: &mut Context<Self>) {
+    fn handle_ping_outcome(&mut self, id: ChildId, outcome: PingOutcome, ctx: &mut Context<Self>) {
         let limit = self.settings.stuck_after;
         let Some(child) = self.instance(id) else { return };
 
@@ -247,10 +261,16 @@ impl Supervisor {
             PingOutcome::Stalled(why) => (ExitCause::Stuck, why),
         };
 
-        self.ended(id, cause, Some(detail), ctx);
+        self.handle_exit(id, cause, Some(detail), ctx);
     }
 
-    fn ended(&mut self, id: ChildId, cause: ExitCause, detail: Option<String>, ctx: &mut Context<Self>) {
+    fn handle_exit(
+        &mut self,
+        id: ChildId,
+        cause: ExitCause,
+        detail: Option<String>,
+        ctx: &mut Context<Self>,
+    ) {
         let stopping = self.stopping;
         let Some(child) = self.instance(id) else { return };
 
@@ -341,7 +361,7 @@ impl Handler<ChildExited> for Supervisor {
     type Result = ();
 
     fn handle(&mut self, exited: ChildExited, ctx: &mut Self::Context) {
-        self.ended(exited.child, exited.cause, exited.detail, ctx);
+        self.handle_exit(exited.child, exited.cause, exited.detail, ctx);
     }
 }
 
@@ -349,19 +369,20 @@ impl Handler<ChildExited> for Supervisor {
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "Vec<&'static str>")]
 struct StopAll {
-    /// Timeout for each child; after it the child is abandoned.
-    each: Duration,
+    /// After this time, the child is abandoned.
+    timeout_per_child: Duration,
 }
 
 impl Handler<StopAll> for Supervisor {
     type Result = ResponseActFuture<Self, Vec<&'static str>>;
 
-    fn handle(&mut self, StopAll { each }: StopAll, _: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, StopAll { timeout_per_child }: StopAll, _: &mut Self::Context) -> Self::Result {
         self.stopping = true;
         let names: Vec<_> = self.children.iter().rev().map(|child| child.spec.name()).collect();
 
-        let stops =
-            futures::stream::iter(names).into_actor(self).then(move |name, me, _| me.stop_child(name, each));
+        let stops = futures::stream::iter(names)
+            .into_actor(self)
+            .then(move |name, me, _| me.stop_child(name, timeout_per_child));
         Box::pin(stops.collect::<Vec<_>>().map(|abandoned, _, ctx| {
             ctx.stop();
             abandoned.into_iter().flatten().collect()

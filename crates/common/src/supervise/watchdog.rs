@@ -48,22 +48,22 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Checks the heartbeat at the interval `every`. After `patience` consecutive checks without a new
-    /// heartbeat, calls `last_resort` once on the watchdog thread. It should log the message and exit with an
+    /// Checks the heartbeat at the interval `every`. After `max_missed_checks` consecutive checks without a new
+    /// heartbeat, calls `on_stall` once on the watchdog thread. It should log the message and exit with an
     /// error.
     ///
     /// Counts checks instead of time, so that a process isn't ended when it wakes up after being suspended.
     pub fn start(
         heartbeat: Heartbeat,
         every: Duration,
-        patience: u32,
-        last_resort: impl FnOnce(String) + Send + 'static,
+        max_missed_checks: u32,
+        on_stall: impl FnOnce(String) + Send + 'static,
     ) -> std::io::Result<Self> {
         let (disarm, disarmed) = mpsc::channel();
 
         std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
             let (mut beats, mut missed) = (0, 0);
-            while missed < patience.max(1) {
+            while missed < max_missed_checks.max(1) {
                 match disarmed.recv_timeout(every) {
                     Err(mpsc::RecvTimeoutError::Timeout) => {}
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return,
@@ -74,7 +74,10 @@ impl Watchdog {
                 beats = now;
             }
 
-            last_resort(format!("the main supervisor has not responded for {}", rounded(every * patience)));
+            on_stall(format!(
+                "the main supervisor has not responded for {}",
+                rounded(every * max_missed_checks)
+            ));
         })?;
         Ok(Self { _disarm: disarm })
     }

@@ -64,7 +64,7 @@ impl LogLayer {
     /// Filters events of libraries, whose low levels may even contain credentials: normally only warnings and
     /// errors are logged. The NATS client logs every failed connection attempt as an error. These are left
     /// out, because our own code for the connection reports them at a limited rate.
-    fn wants(&self, target: &str, level: Level) -> bool {
+    fn is_enabled(&self, target: &str, level: Level) -> bool {
         // In `tracing`, a more verbose level is the greater one.
         let limit = if target.starts_with("quartermaster") {
             self.level
@@ -125,7 +125,7 @@ impl LogFields {
     }
 
     /// All fields except those with a fixed position in the line.
-    fn others(&self) -> impl Iterator<Item = (&str, &FieldValue)> {
+    fn extra_fields(&self) -> impl Iterator<Item = (&str, &FieldValue)> {
         self.0
             .iter()
             .map(|(name, value)| (name.as_str(), value))
@@ -175,7 +175,7 @@ where
     S: Subscriber + for<'s> LookupSpan<'s>,
 {
     fn enabled(&self, metadata: &Metadata<'_>, _ctx: Context<'_, S>) -> bool {
-        metadata.is_span() || self.wants(metadata.target(), *metadata.level())
+        metadata.is_span() || self.is_enabled(metadata.target(), *metadata.level())
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, ctx: Context<'_, S>) {
@@ -198,16 +198,16 @@ where
         // First, so that floods of events cost little.
         let Some(left_out) = self.limit.admit(event.metadata().callsite(), Instant::now()) else { return };
 
-        let mut own = LogFields::default();
-        event.record(&mut own);
+        let mut event_fields = LogFields::default();
+        event.record(&mut event_fields);
         if left_out > 0 {
-            own.set("left_out", FieldValue::Bare(left_out.to_string()));
+            event_fields.set("left_out", FieldValue::Bare(left_out.to_string()));
         }
 
         let level = *event.metadata().level();
         // Events from the `log` crate have their original target in a field.
-        let target = own.get("log.target").unwrap_or_else(|| event.metadata().target()).to_owned();
-        if !self.wants(&target, level) {
+        let target = event_fields.get("log.target").unwrap_or_else(|| event.metadata().target()).to_owned();
+        if !self.is_enabled(&target, level) {
             return;
         }
 
@@ -223,7 +223,7 @@ where
                 of_span.0.iter().for_each(|(name, value)| fields.set(name, value.clone()));
             }
         }
-        own.0.into_iter().for_each(|(name, value)| fields.set(&name, value));
+        event_fields.0.into_iter().for_each(|(name, value)| fields.set(&name, value));
         self.write(level, &target, &fields);
     }
 }
@@ -237,7 +237,7 @@ fn component_of(target: &str) -> &str {
         (Some("quartermaster_mesh"), Some("cli")) => "command",
         (Some("quartermaster_mesh"), Some("client" | "engine")) => "machine",
         (Some("quartermaster_mesh_render"), _) => "files",
-        (Some(ours), Some(module)) if ours.starts_with("quartermaster") => module,
+        (Some(package), Some(module)) if package.starts_with("quartermaster") => module,
         (Some(name), _) => name,
         _ => target,
     }
@@ -266,10 +266,10 @@ fn json_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
         let _ = write!(line, ",\"host\":{}", json_text(host));
     }
 
-    for (name, value) in fields.others() {
+    for (name, value) in fields.extra_fields() {
         // A field must not replace one of the line's own keys.
-        let own = ["time", "level", "msg"].contains(&name);
-        let name = json_text(&if own { format!("field.{name}") } else { name.to_owned() });
+        let is_reserved = ["time", "level", "msg"].contains(&name);
+        let name = json_text(&if is_reserved { format!("field.{name}") } else { name.to_owned() });
         let _ = match value {
             FieldValue::Bare(bare) => write!(line, ",{name}:{bare}"),
             FieldValue::Text(text) => write!(line, ",{name}:{}", json_text(text)),
@@ -288,7 +288,7 @@ fn text_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
     if let Some(host) = fields.get("host").filter(|host| *host != component) {
         let _ = write!(line, " host={}", plain_text(host, true));
     }
-    for (name, value) in fields.others() {
+    for (name, value) in fields.extra_fields() {
         let _ = write!(line, " {name}={}", plain_text(value.text(), true));
     }
 
@@ -308,7 +308,7 @@ struct LineLimit(Mutex<HashMap<Identifier, LineKind>>);
 #[derive(Debug)]
 struct LineKind {
     /// When a full burst of [`BURST`] lines is allowed again.
-    full: Instant,
+    refilled_at: Instant,
     left_out: u64,
 }
 
@@ -317,15 +317,15 @@ impl LineLimit {
     /// one.
     fn admit(&self, kind: Identifier, now: Instant) -> Option<u64> {
         let mut kinds = self.0.lock();
-        let kind = kinds.entry(kind).or_insert(LineKind { full: now, left_out: 0 });
+        let kind = kinds.entry(kind).or_insert(LineKind { refilled_at: now, left_out: 0 });
 
         // A token bucket in one timestamp: each line postpones the time at which it is full again.
-        let full = kind.full.max(now) + REFILL_EVERY;
-        if full > now + REFILL_EVERY * BURST {
+        let refilled_at = kind.refilled_at.max(now) + REFILL_EVERY;
+        if refilled_at > now + REFILL_EVERY * BURST {
             kind.left_out += 1;
             return None;
         }
-        kind.full = full;
+        kind.refilled_at = refilled_at;
         Some(std::mem::take(&mut kind.left_out))
     }
 }
@@ -334,7 +334,7 @@ impl LineLimit {
 const MAX_VALUE: usize = 8 * 1024;
 
 /// Truncates `text` and returns the number of removed bytes.
-fn bounded(text: &str) -> (&str, usize) {
+fn truncated(text: &str) -> (&str, usize) {
     let end = text.floor_char_boundary(MAX_VALUE);
     (text.get(..end).unwrap_or_default(), text.len().saturating_sub(end))
 }
@@ -342,7 +342,7 @@ fn bounded(text: &str) -> (&str, usize) {
 /// Escapes `text` for a text line. With `quote`, it is quoted if it is empty or contains spaces, quotes,
 /// backslashes or `=`.
 pub fn plain_text(text: &str, quote: bool) -> String {
-    let (shown, _) = bounded(text);
+    let (shown, _) = truncated(text);
     let quote =
         quote && (shown.is_empty() || shown.contains([' ', '"', '=', '\\']) || shown.contains(is_unsafe));
     escaped(text, quote, |c| format!("\\u{{{:x}}}", c as u32))
@@ -354,7 +354,7 @@ pub(crate) fn json_text(text: &str) -> String {
 }
 
 fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
-    let (shown, hidden) = bounded(text);
+    let (shown, hidden) = truncated(text);
     let mut out = String::with_capacity(shown.len().saturating_add(2));
 
     if quote {

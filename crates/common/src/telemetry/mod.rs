@@ -142,7 +142,7 @@ impl Telemetry {
     /// Calls [`reopen`](Self::reopen) on each SIGHUP. With neither a log file nor a service manager, SIGHUP
     /// keeps its default action and ends the process.
     pub fn reopen_on_hangup(&self) {
-        if self.file.is_none() && !notify::is_managed() {
+        if self.file.is_none() && !notify::has_service_manager() {
             return;
         }
 

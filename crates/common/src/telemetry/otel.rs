@@ -15,8 +15,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::TelemetryError;
 
-/// Each of these variables can set the endpoint of the collector.
-const ADDRESSES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const ENDPOINT_VARIABLES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// The exporter. Close it at the end of the process to send the remaining spans.
 #[derive(Debug, Clone)]
@@ -39,7 +38,7 @@ pub(crate) fn layer<S>() -> Result<Option<(impl Layer<S>, Traces)>, TelemetryErr
 where
     S: Subscriber + for<'s> LookupSpan<'s>,
 {
-    if !ADDRESSES.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty())) {
+    if !ENDPOINT_VARIABLES.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty())) {
         return Ok(None);
     }
 

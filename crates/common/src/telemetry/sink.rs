@@ -21,7 +21,7 @@ pub(crate) type Sink = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
 /// Mode of new log files: only readable for the owner and group.
 const MODE: u32 = 0o640;
 /// Permissions that log files shouldn't grant: writing for the group, and any access for others.
-const LOOSE: u32 = 0o027;
+const EXCESS_PERMISSIONS: u32 = 0o027;
 
 /// Time between two checks whether the path still refers to the open file.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -38,34 +38,33 @@ pub(crate) struct LogFile {
 struct OpenLogFile {
     file: File,
     /// Device and inode.
-    place: (u64, u64),
+    file_id: (u64, u64),
     checked: Instant,
     /// The file was moved away, and no new one could be opened.
-    is_orphan: bool,
+    has_reopen_failed: bool,
 }
 
 impl OpenLogFile {
     fn at(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
-        let place = place(&file.metadata()?);
-        Ok(Self { file, place, checked: Instant::now(), is_orphan: false })
+        let file_id = file_id(&file.metadata()?);
+        Ok(Self { file, file_id, checked: Instant::now(), has_reopen_failed: false })
     }
 
-    /// Opens the path again if it no longer refers to the open file.
-    fn follow(&mut self, path: &Path) {
+    fn reopen_if_moved(&mut self, path: &Path) {
         if self.checked.elapsed() < CHECK_EVERY {
             return;
         }
 
         self.checked = Instant::now();
-        if std::fs::metadata(path).is_ok_and(|now| place(&now) == self.place) {
+        if std::fs::metadata(path).is_ok_and(|now| file_id(&now) == self.file_id) {
             return;
         }
 
         match Self::at(path) {
             Ok(fresh) => *self = fresh,
-            Err(error) if !self.is_orphan => {
-                self.is_orphan = true;
+            Err(error) if !self.has_reopen_failed => {
+                self.has_reopen_failed = true;
                 // Report it once on standard error, because the log itself is affected.
                 let _ = writeln!(
                     io::stderr(),
@@ -78,7 +77,7 @@ impl OpenLogFile {
     }
 }
 
-fn place(metadata: &Metadata) -> (u64, u64) {
+fn file_id(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
@@ -105,12 +104,12 @@ impl LogFile {
     pub(crate) fn loose_mode(&self) -> Option<u32> {
         let metadata = self.lock().file.metadata().ok()?;
         let mode = metadata.permissions().mode() & 0o7777;
-        (metadata.is_file() && mode & LOOSE != 0).then_some(mode)
+        (metadata.is_file() && mode & EXCESS_PERMISSIONS != 0).then_some(mode)
     }
 
     pub(crate) fn line(&self, line: &str) -> io::Result<()> {
         let mut open = self.lock();
-        open.follow(&self.path);
+        open.reopen_if_moved(&self.path);
         open.file.write_all(line.as_bytes())
     }
 
@@ -121,11 +120,11 @@ impl LogFile {
 
 /// systemd sets this variable to the device and inode of the stream that is connected to the journal,
 /// separated by a colon.
-const STREAM: &str = "JOURNAL_STREAM";
+const STREAM_VARIABLE: &str = "JOURNAL_STREAM";
 
 /// True if this descriptor is connected to the systemd journal.
 pub(crate) fn is_journal(descriptor: impl AsFd) -> bool {
-    std::env::var(STREAM).is_ok_and(|stream| is_stream(descriptor, &stream))
+    std::env::var(STREAM_VARIABLE).is_ok_and(|stream| is_stream(descriptor, &stream))
 }
 
 fn is_stream(descriptor: impl AsFd, stream: &str) -> bool {

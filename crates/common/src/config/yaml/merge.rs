@@ -7,24 +7,24 @@ use super::{YamlError, YamlKey, YamlNode, YamlValue};
 
 pub(super) type Entries = Vec<(YamlKey, YamlNode)>;
 
-/// Merged entries come first, as in PyYAML. An entry that overrides another takes its place. A key that is
-/// twice in `own` stays so, for the caller to report.
+/// Merged entries come first, as in PyYAML. An entry that overrides another takes its place. Duplicate keys in
+/// `own` are kept, for the caller to report.
 pub(super) fn override_entries(merged: Entries, own: Entries) -> Entries {
     let mut entries = Entries::new();
     let mut places: HashMap<String, usize> = HashMap::new();
     for entry in merged {
         let place = *places.entry(entry.0.text.clone()).or_insert(entries.len());
-        put(&mut entries, place, entry);
+        replace_or_append(&mut entries, place, entry);
     }
 
     for entry in own {
         let place = places.remove(&entry.0.text).unwrap_or(entries.len());
-        put(&mut entries, place, entry);
+        replace_or_append(&mut entries, place, entry);
     }
     entries
 }
 
-fn put(entries: &mut Entries, place: usize, entry: (YamlKey, YamlNode)) {
+fn replace_or_append(entries: &mut Entries, place: usize, entry: (YamlKey, YamlNode)) {
     match entries.get_mut(place) {
         Some(earlier) => *earlier = entry,
         None => entries.push(entry),

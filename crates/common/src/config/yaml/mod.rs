@@ -40,7 +40,7 @@ impl YamlNode {
     /// Turns numbers and booleans into text where YAML would change them, such as `1.10`, `0640` and `no`.
     /// `text` is the file.
     pub fn keep_as_written(&mut self, text: &str) {
-        let usual = match &mut self.value {
+        let canonical = match &mut self.value {
             YamlValue::List(items) => return items.iter_mut().for_each(|item| item.keep_as_written(text)),
             YamlValue::Map(entries) => {
                 return entries.iter_mut().for_each(|(_, node)| node.keep_as_written(text));
@@ -56,7 +56,7 @@ impl YamlNode {
         if let Some(written) = written
             .and_then(|written| written.split_whitespace().next_back())
             .map(|written| written.trim_matches(['"', '\'']))
-            .filter(|written| !written.eq_ignore_ascii_case(&usual))
+            .filter(|written| !written.eq_ignore_ascii_case(&canonical))
         {
             self.value = YamlValue::Text(written.to_owned());
         }

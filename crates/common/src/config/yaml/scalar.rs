@@ -11,8 +11,8 @@ pub(super) const CORE_TAGS: &str = "tag:yaml.org,2002:";
 /// The value of a scalar. `is_plain` means that it is neither quoted nor a block.
 pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&str>) -> YamlValue {
     match tag.map(|tag| tag.strip_prefix(CORE_TAGS)) {
-        Some(Some("int" | "float" | "bool" | "null")) => plain(&text),
-        None if is_plain => plain(&text),
+        Some(Some("int" | "float" | "bool" | "null")) => resolve_plain(&text),
+        None if is_plain => resolve_plain(&text),
         _ => YamlValue::Text(text),
     }
 }
@@ -28,7 +28,7 @@ pub(super) fn style(text: &str, is_plain: bool, tag: Option<&str>) -> Option<Sca
         Some(tag) => tag.strip_prefix(CORE_TAGS)?,
     };
 
-    match (name, plain(text)) {
+    match (name, resolve_plain(text)) {
         ("str", _) => Some(ScalarStyle::Text),
         ("int", YamlValue::Integer(_))
         | ("float", YamlValue::Float(_))
@@ -38,8 +38,7 @@ pub(super) fn style(text: &str, is_plain: bool, tag: Option<&str>) -> Option<Sca
     }
 }
 
-/// Resolves a plain scalar according to YAML 1.1.
-fn plain(text: &str) -> YamlValue {
+fn resolve_plain(text: &str) -> YamlValue {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return YamlValue::Null,
         "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {

@@ -33,16 +33,16 @@ impl NodeSize {
     fn of(value: &YamlValue) -> Self {
         let empty = Self { nodes: 1, bytes: 0, depth: 1 };
         match value {
-            YamlValue::List(items) => items.iter().fold(empty, |size, item| size.with(0, item)),
+            YamlValue::List(items) => items.iter().fold(empty, |size, item| size.with_item(0, item)),
             YamlValue::Map(entries) => {
-                entries.iter().fold(empty, |size, (key, item)| size.with(key.text.len(), item))
+                entries.iter().fold(empty, |size, (key, item)| size.with_item(key.text.len(), item))
             }
             YamlValue::Text(text) => Self { nodes: 1, bytes: text.len(), depth: 0 },
             _ => Self { nodes: 1, bytes: 0, depth: 0 },
         }
     }
 
-    fn with(self, key_bytes: usize, item: &YamlNode) -> Self {
+    fn with_item(self, key_bytes: usize, item: &YamlNode) -> Self {
         let item = Self::of(&item.value);
         Self {
             nodes: self.nodes + item.nodes,
@@ -107,13 +107,13 @@ impl<'t> TreeBuilder<'t> {
             }
             EventKind::List => collection(YamlValue::List(self.items()?)),
             EventKind::Map => collection(YamlValue::Map(self.entries()?)),
-            EventKind::Alias(anchor) => self.copy(anchor, place)?,
+            EventKind::Alias(anchor) => self.copy_anchored(anchor, place)?,
         };
 
         self.nodes += 1;
         self.check_size(place)?;
         if let Some(anchor) = event.anchor {
-            self.keep(anchor, &node)?;
+            self.remember_anchor(anchor, &node)?;
         }
         Ok(node)
     }
@@ -152,7 +152,10 @@ impl<'t> TreeBuilder<'t> {
         match event.kind {
             EventKind::Scalar { text, is_plain } => {
                 if let Some(anchor) = event.anchor {
-                    self.keep(anchor, &scalar(text.to_string(), is_plain, event.tag.as_deref(), place))?;
+                    self.remember_anchor(
+                        anchor,
+                        &scalar(text.to_string(), is_plain, event.tag.as_deref(), place),
+                    )?;
                 }
                 Ok(YamlKey { text: text.into(), place })
             }
@@ -175,8 +178,7 @@ impl<'t> TreeBuilder<'t> {
         }
     }
 
-    /// Remembers the value of an anchor (`&name`).
-    fn keep(&mut self, anchor: AnchorId, node: &YamlNode) -> Result<(), YamlError> {
+    fn remember_anchor(&mut self, anchor: AnchorId, node: &YamlNode) -> Result<(), YamlError> {
         let size = NodeSize::of(&node.value);
         self.handled_nodes += size.nodes;
         self.copied_bytes += size.bytes;
@@ -187,7 +189,7 @@ impl<'t> TreeBuilder<'t> {
     }
 
     /// The value of an alias (`*name`). Its `place` becomes that of the alias; `source` stays the anchor's.
-    fn copy(&mut self, anchor: AnchorId, place: TextPosition) -> Result<YamlNode, YamlError> {
+    fn copy_anchored(&mut self, anchor: AnchorId, place: TextPosition) -> Result<YamlNode, YamlError> {
         let (node, size) = self.anchors.get(&anchor).ok_or_else(|| YamlError::undefined_alias(place))?;
         self.nodes += size.nodes;
         self.copied_bytes += size.bytes;
