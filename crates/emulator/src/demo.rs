@@ -14,8 +14,7 @@ use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
 use crate::terminal::wait_for_key;
 
-/// Maximum number of the provisioner's error messages to show.
-const REASONS: usize = 5;
+const MAX_ERRORS_SHOWN: usize = 5;
 const NEXT_STEP: &str = "To provision real servers, follow docs/tutorial.md. It starts with:\n  \
     quartermaster init --broker choria.example.net --names '*.example.net'";
 
@@ -64,10 +63,10 @@ pub(crate) fn run(args: &DemoArgs) -> Exit {
 }
 
 async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
-    let own = args.provisioner.clone().map_or_else(|| program("quartermaster"), Ok);
+    let provisioner = args.provisioner.clone().map_or_else(|| program("quartermaster"), Ok);
     let programs = BenchPrograms {
         has_init: false,
-        provisioner: own.map_err(StageError::Program)?,
+        provisioner: provisioner.map_err(StageError::Program)?,
         lab: program("quartermaster-lab").map_err(StageError::Program)?,
         nats_server: args.nats_server.find().await?,
         broker: None,
@@ -87,26 +86,34 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     };
     let mut children = Children::default();
     let mut view = ProgressView::new(args.servers as u64);
-    let mut run =
-        BenchRun { programs: &programs, setting: &setting, other: None, dir: &dir, view: &mut view };
+    let mut run = BenchRun {
+        programs: &programs,
+        setting: &setting,
+        other_provisioner: None,
+        dir: &dir,
+        view: &mut view,
+    };
     let outcome = until_interrupted(Box::pin(async {
-        // By default the files come from `quartermaster init`, whose rules produce the configuration. `stage` writes
-        // a test network instead, with a helper.
+        // By default the files come from `quartermaster init`, whose rules produce the configuration.
+        // `set_up_network` writes a test network instead, with a helper.
         let uses_rules = args.network.is_none() && args.helper.is_none();
-        let setup =
-            if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };
+        let setup = if uses_rules {
+            run.set_up_with_init(&mut children).await?
+        } else {
+            run.set_up_network(&mut children).await?
+        };
         allow_anonymous_reading(&setup.network.config, setup.monitor)?;
         let page = format!("http://127.0.0.1:{}/", setup.monitor);
-        let decided =
+        let configuration_source =
             if uses_rules { "configured by rules".to_owned() } else { format!("helper {}", setting.helper) };
         run.view.say(&format!("broker       {} on 127.0.0.1:{}", programs.nats_server.display(), setup.port));
         run.view.say(&format!("provisioner  {}, web UI at {page}", setup.network.config.display()));
-        run.view.say(&format!("fleet        {} servers, {decided}", args.servers));
+        run.view.say(&format!("fleet        {} servers, {configuration_source}", args.servers));
         let figures = run.measure(&setup, &mut children).await?;
         run.view.clear();
         let _ =
             writeln!(std::io::stdout(), "{}", if args.json { as_json(&figures) } else { as_text(&figures) });
-        if !args.json && figures.complete() {
+        if !args.json && figures.is_complete() {
             let _ = writeln!(
                 std::io::stdout(),
                 "
@@ -120,13 +127,13 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     view.clear();
     children.stop().await;
     let Some(figures) = outcome? else { return Ok(Exit::Failure) };
-    if figures.complete() {
+    if figures.is_complete() {
         return Ok(Exit::Success);
     }
     let _ = writeln!(std::io::stderr(), "not all servers were provisioned within {:?}", args.timeout);
     // The provisioner's own log lines explain the failures best.
     let log = children.provisioner.as_ref().map_or_default(|provisioner| provisioner.tail(1000));
-    for line in log.iter().rev().filter(|line| line.contains("Could not provision")).take(REASONS) {
+    for line in log.iter().rev().filter(|line| line.contains("Could not provision")).take(MAX_ERRORS_SHOWN) {
         let _ = writeln!(std::io::stderr(), "{line}");
     }
     Ok(Exit::Failure)

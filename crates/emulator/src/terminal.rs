@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Writes the error with its causes to stderr.
-pub(crate) fn complain(error: &dyn Error) -> Exit {
+pub(crate) fn report_error(error: &dyn Error) -> Exit {
     // A closed stderr must not turn an error into a panic.
     let _ = writeln!(io::stderr(), "error: {}", causes(error));
     Exit::Failure
@@ -32,7 +32,7 @@ pub(crate) fn interrupted() -> io::Result<impl Future<Output = ()>> {
 
 /// If a person is at the terminal, shows `prompt` and waits for a key.
 pub(crate) async fn wait_for_key(prompt: &str) {
-    /// Puts the terminal back, also after Ctrl-C.
+    /// Restores the terminal's mode, also after Ctrl-C.
     struct Restore(Termios);
     impl Drop for Restore {
         fn drop(&mut self) {

@@ -19,14 +19,13 @@ const INVITATION: &str = "invitation.json";
 const INVITE_TRIES: usize = 50;
 
 impl BenchRun<'_> {
-    /// How long a machine takes to write its attestation. `None` without admission, which includes the runs of
-    /// another provisioner (`other`), since that lacks the feature.
-    fn attestation(&self) -> Option<Duration> {
-        self.setting.admission.filter(|_| self.other.is_none())
+    /// `None` without admission, which includes the runs of another provisioner, since that lacks the feature.
+    fn attestation_delay(&self) -> Option<Duration> {
+        self.setting.admission.filter(|_| self.other_provisioner.is_none())
     }
 
     pub(super) fn configure_admission(&self, network: &NetworkFiles) -> Result<(), StageError> {
-        if self.attestation().is_none() {
+        if self.attestation_delay().is_none() {
             return Ok(());
         }
         let key_file = self.dir.join("admission.key");
@@ -38,7 +37,7 @@ impl BenchRun<'_> {
     /// Asks the running provisioner for an invitation for all servers. Does nothing without admission.
     pub(super) async fn invite(&self, network: &NetworkFiles) -> Result<(), StageError> {
         let mut log = Vec::new();
-        for _ in 0..self.attestation().map_or(0, |_| INVITE_TRIES) {
+        for _ in 0..self.attestation_delay().map_or(0, |_| INVITE_TRIES) {
             let mut invite = Command::new(&self.programs.provisioner);
             invite
                 .args(["invite", "*", "--uses", "1000000", "--valid-for", "1d", "--config"])
@@ -59,9 +58,8 @@ impl BenchRun<'_> {
         }
     }
 
-    /// Adds the options for attestation and invitation to the command that starts the emulated servers.
-    pub(super) fn show_attestation(&self, fleet: &mut Command) {
-        if let Some(delay) = self.attestation() {
+    pub(super) fn add_attestation_options(&self, fleet: &mut Command) {
+        if let Some(delay) = self.attestation_delay() {
             fleet
                 .arg(format!("--evidence={}ms", whole_ms(delay)))
                 .arg("--invitation")

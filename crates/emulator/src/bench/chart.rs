@@ -7,7 +7,7 @@ use super::report::{BenchReport, number};
 
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 230.0;
-/// Margins around each picture, for its title and the axis labels.
+/// Margins around each panel, for its title and the axis labels.
 const LEFT: f64 = 64.0;
 const TOP: f64 = 38.0;
 const RIGHT: f64 = 18.0;
@@ -22,7 +22,7 @@ pub(super) struct ChartLine {
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// A picture of one or more figures in the same unit.
+/// A chart of one or more figures in the same unit.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Panel {
     /// Includes the unit.
@@ -92,23 +92,23 @@ pub(super) fn svg(panels: &[Panel]) -> String {
 
 fn draw_panel(panel: &Panel) -> String {
     let all = || panel.lines.iter().flat_map(|line| line.points.iter());
-    let (least, most) =
-        all().fold((f64::INFINITY, 1.0_f64), |(least, most), (x, _)| (least.min(*x), most.max(*x)));
-    let highest = round_up(all().fold(0.0_f64, |highest, (_, y)| highest.max(*y)));
+    let (min_x, max_x) =
+        all().fold((f64::INFINITY, 1.0_f64), |(min_x, max_x), (x, _)| (min_x.min(*x), max_x.max(*x)));
+    let max_y = round_up(all().fold(0.0_f64, |max_y, (_, y)| max_y.max(*y)));
     let (right, bottom) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
     // A logarithmic axis, so that 1,000 and 50,000 servers can be told apart.
-    let span = (most / least.max(1.0)).log10().max(f64::MIN_POSITIVE);
-    let place = |x: f64| {
-        if most > least {
-            LEFT + (right - LEFT) * (x / least).log10() / span
+    let span = (max_x / min_x.max(1.0)).log10().max(f64::MIN_POSITIVE);
+    let x_position = |x: f64| {
+        if max_x > min_x {
+            LEFT + (right - LEFT) * (x / min_x).log10() / span
         } else {
             f64::midpoint(LEFT, right)
         }
     };
-    let level = |y: f64| bottom - (bottom - TOP) * y / highest;
+    let y_position = |y: f64| bottom - (bottom - TOP) * y / max_y;
     let mut text = format!("<text x=\"{LEFT}\" y=\"16\" font-weight=\"bold\">{}</text>\n", panel.title);
     for share in [0.0, 0.5, 1.0] {
-        let (y, shown) = (level(highest * share), number(highest * share));
+        let (y, shown) = (y_position(max_y * share), number(max_y * share));
         let _ = writeln!(
             text,
             "<path d=\"M{LEFT} {y:.1}H{right}\" stroke=\"#d0d7de\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{shown}</text>",
@@ -121,7 +121,7 @@ fn draw_panel(panel: &Panel) -> String {
             let _ = writeln!(
                 text,
                 "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text>",
-                place(*x),
+                x_position(*x),
                 bottom + 16.0,
                 number(*x)
             );
@@ -130,7 +130,7 @@ fn draw_panel(panel: &Panel) -> String {
     for (position, line) in panel.lines.iter().enumerate() {
         let colour = COLOURS.get(position % COLOURS.len()).copied().unwrap_or_default();
         let points: Vec<String> =
-            line.points.iter().map(|(x, y)| format!("{:.1},{:.1}", place(*x), level(*y))).collect();
+            line.points.iter().map(|(x, y)| format!("{:.1},{:.1}", x_position(*x), y_position(*y))).collect();
         let _ = writeln!(
             text,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>",
@@ -140,8 +140,8 @@ fn draw_panel(panel: &Panel) -> String {
             let _ = writeln!(
                 text,
                 "<circle cx=\"{:.1}\" cy=\"{:.1}\" r=\"3\" fill=\"{colour}\"/>",
-                place(*x),
-                level(*y)
+                x_position(*x),
+                y_position(*y)
             );
         }
         let x = LEFT + 130.0 * position as f64;

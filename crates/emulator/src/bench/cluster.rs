@@ -11,17 +11,16 @@ use crate::stage::{Samples, StageError, free_port};
 impl BenchRun<'_> {
     /// The number of provisioners of this run. Another program that is measured for comparison runs alone.
     pub(super) fn instances(&self) -> u8 {
-        if self.other.is_some() { 1 } else { self.setting.instances }
+        if self.other_provisioner.is_some() { 1 } else { self.setting.instances }
     }
 
-    /// The command that runs Quartermaster with these files.
-    pub(super) fn quartermaster(&self, config: &Path, choria_config: &Path) -> Command {
+    pub(super) fn quartermaster_command(&self, config: &Path, choria_config: &Path) -> Command {
         let mut command = Command::new(&self.programs.provisioner);
         command.arg("run").arg("--config").arg(config).arg("--choria-config").arg(choria_config);
         command
     }
 
-    /// Starts all instances but the first, and waits until each knows all. Returns the ports of their
+    /// Starts all instances but the first, and waits until each knows all the others. Returns the ports of their
     /// metrics.
     pub(super) async fn start_peers(
         &self,
@@ -45,13 +44,14 @@ impl BenchRun<'_> {
             if self.setting.state || self.setting.network == "init" {
                 set_key(&config, "state_dir", &self.dir.join(&name).to_string_lossy().into())?;
             }
-            children.peers.push(self.start(&name, self.quartermaster(&config, &choria), false)?);
+            children.peers.push(self.start(&name, self.quartermaster_command(&config, &choria), false)?);
             ports.push(port);
         }
         let all = f64::from(self.instances());
         for (peer, port) in children.peers.iter_mut().zip(&ports) {
-            let knows_all =
-                async |port| Samples::get(port).await.is_some_and(|samples| samples.sum(MEMBERS) >= all);
+            let knows_all = async |port| {
+                Samples::get(port).await.is_some_and(|samples| samples.sum(MEMBERS_METRIC) >= all)
+            };
             let is_sharing = async || knows_all(*port).await && knows_all(setup.monitor).await;
             peer.wait_until("the Quartermaster instances did not form a cluster", is_sharing).await?;
         }
@@ -59,4 +59,4 @@ impl BenchRun<'_> {
     }
 }
 
-const MEMBERS: &str = "quartermaster_cluster_members";
+const MEMBERS_METRIC: &str = "quartermaster_cluster_members";

@@ -8,8 +8,7 @@ use serde::Deserialize;
 
 use crate::stage::http_get;
 
-/// Number of connections in one response.
-const PAGE: usize = 500;
+const CONNECTIONS_PER_PAGE: usize = 500;
 /// nats-server forgets the counters of closed connections beyond this number.
 const MAX_CLOSED: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,8 +34,8 @@ pub(super) struct Delivered {
     pub bytes: u64,
 }
 
-/// The sum for the brokers with these monitoring ports, since their start. `None` unless all of them can
-/// tell.
+/// The sum for the brokers with these monitoring ports, since their start. `None` if the counters of one are
+/// unavailable or incomplete.
 pub(super) async fn count_deliveries(ports: &[u16]) -> Option<Delivered> {
     let mut sum = Delivered::default();
     for port in ports {
@@ -51,11 +50,13 @@ pub(super) async fn count_deliveries(ports: &[u16]) -> Option<Delivered> {
 async fn connections_of(port: u16) -> Option<Vec<ConnectionCounters>> {
     let mut connections = HashMap::new();
 
-    for offset in (0..).step_by(PAGE) {
-        let text = http_get(port, &format!("/connz?state=all&limit={PAGE}&offset={offset}")).await.ok()?;
+    for offset in (0..).step_by(CONNECTIONS_PER_PAGE) {
+        let text = http_get(port, &format!("/connz?state=all&limit={CONNECTIONS_PER_PAGE}&offset={offset}"))
+            .await
+            .ok()?;
         let page: ConnectionPage = serde_json::from_str(&text).ok()?;
 
-        let is_last = page.connections.len() < PAGE;
+        let is_last = page.connections.len() < CONNECTIONS_PER_PAGE;
         connections.extend(page.connections.into_iter().map(|connection| (connection.cid, connection)));
         if is_last {
             break;

@@ -13,13 +13,13 @@ use crate::stage::StageError;
 
 /// The instance reads changed rules within this time. It then starts to compare servers by itself, but `diff`
 /// doesn't use those results, so the wait gives it no head start.
-const SETTLING: Duration = Duration::from_millis(1500);
+const RULES_RELOAD_TIME: Duration = Duration::from_millis(1500);
 
 impl BenchRun<'_> {
     /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start
     /// of the command to its end. It is an error unless the command finds that change for all of them.
     pub(super) async fn time_diff(&self, network: &NetworkFiles) -> Result<Option<f64>, StageError> {
-        if !self.setting.diff || self.other.is_some() {
+        if !self.setting.diff || self.other_provisioner.is_some() {
             return Ok(None);
         }
 
@@ -27,7 +27,7 @@ impl BenchRun<'_> {
         let rules = std::fs::read_to_string(&network.helper).map_err(StageError::setup("the rules"))?;
         let changed = rules + "    configuration: {loglevel: warn}\n";
         std::fs::write(&network.helper, changed).map_err(StageError::setup("the rules"))?;
-        tokio::time::sleep(SETTLING).await;
+        tokio::time::sleep(RULES_RELOAD_TIME).await;
 
         let mut command = Command::new(&self.programs.provisioner);
         // Only the measured servers are named `node…`; those of the warm-up are not.
@@ -38,10 +38,10 @@ impl BenchRun<'_> {
         let took = began.elapsed();
 
         let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let first = |member: &str| printed.get("groups")?.get(0)?.get(member);
-        let is_right = first("result") == Some(&"differs".into())
-            && first("hosts") == Some(&self.setting.servers.into());
-        if !is_right {
+        let first_group_field = |field: &str| printed.get("groups")?.get(0)?.get(field);
+        let reports_change = first_group_field("result") == Some(&"differs".into())
+            && first_group_field("hosts") == Some(&self.setting.servers.into());
+        if !reports_change {
             let log = [output.stdout, output.stderr]
                 .map(|text| String::from_utf8_lossy(&text).chars().take(500).collect());
             return Err(StageError::Ended {

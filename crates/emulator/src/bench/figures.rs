@@ -38,14 +38,15 @@ pub(crate) struct ResponseTimes {
 
 impl ResponseTimes {
     /// `None` is a failed request.
-    pub(crate) fn of(taken: &[Option<Duration>]) -> Self {
-        let mut millis: Vec<f64> = taken.iter().flatten().map(|took| took.as_secs_f64() * 1000.0).collect();
+    pub(crate) fn of(response_times: &[Option<Duration>]) -> Self {
+        let mut millis: Vec<f64> =
+            response_times.iter().flatten().map(|took| took.as_secs_f64() * 1000.0).collect();
         millis.sort_by(f64::total_cmp);
         Self {
-            count: taken.len(),
+            count: response_times.len(),
             p50_ms: millis.get(millis.len() / 2).copied().unwrap_or(0.0),
             max_ms: millis.last().copied().unwrap_or(0.0),
-            failed: taken.len() - millis.len(),
+            failed: response_times.len() - millis.len(),
         }
     }
 }
@@ -98,7 +99,7 @@ pub(crate) struct RunFigures {
     pub(crate) most_waiting: u64,
     /// Response times of `GET /metrics` during the run.
     pub(crate) metrics_answer: ResponseTimes,
-    /// Response times of control requests during the run; `None` if control can't be asked.
+    /// Response times of control requests during the run; `None` if the control service is not probed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) control_answer: Option<ResponseTimes>,
     /// Seconds from the announcement of the server added last (`--lone`) until it was configured.
@@ -116,7 +117,7 @@ pub(crate) struct RunFigures {
 }
 
 impl RunFigures {
-    pub(crate) const fn complete(&self) -> bool {
+    pub(crate) const fn is_complete(&self) -> bool {
         self.provisioned == self.servers
     }
 
@@ -161,7 +162,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 23] = [
+const COMPARED_FIGURES: [(&str, Better, ReadFigure); 23] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -193,10 +194,10 @@ pub(crate) fn spreads(runs: &[RunFigures]) -> Vec<(&'static str, Spread, Better)
         let values: Vec<f64> = runs.iter().filter_map(value).collect();
         (!values.is_empty()).then(|| (name, Spread::of(values), better))
     };
-    COMPARED.into_iter().filter_map(spread).collect()
+    COMPARED_FIGURES.into_iter().filter_map(spread).collect()
 }
 
-/// One figure of both provisioners.
+/// One figure of Quartermaster (`ours`) and of the provisioner of `--against` (`theirs`).
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Ratio {
     pub(crate) figure: &'static str,
@@ -206,7 +207,7 @@ pub(crate) struct Ratio {
     pub(crate) times_better: Option<f64>,
 }
 
-/// All figures that both have.
+/// The ratios of the figures that both provisioners have.
 pub(crate) fn ratios(ours: &[RunFigures], theirs: &[RunFigures]) -> Vec<Ratio> {
     let theirs = spreads(theirs);
     let pair = |(figure, ours, better): (&'static str, Spread, Better)| {

@@ -21,15 +21,15 @@ pub(super) fn command_with_values(words: &[String], values: &[(&str, &str)]) -> 
 pub(crate) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
     // The old entry is the key's line and the indented lines after it. The new one is appended as JSON, which
     // is valid YAML.
-    let mut is_inside = false;
-    let is_other = |line: &&str| {
-        is_inside = (is_inside && line.starts_with(' '))
+    let mut is_in_old_entry = false;
+    let is_kept = |line: &&str| {
+        is_in_old_entry = (is_in_old_entry && line.starts_with(' '))
             || line.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'));
-        !is_inside
+        !is_in_old_entry
     };
     let changed = std::fs::read_to_string(file).map(|text| {
-        let others: Vec<&str> = text.lines().filter(is_other).collect();
-        others.join("\n") + &if value.is_null() { "\n".to_owned() } else { format!("\n{key}: {value}\n") }
+        let kept_lines: Vec<&str> = text.lines().filter(is_kept).collect();
+        kept_lines.join("\n") + &if value.is_null() { "\n".to_owned() } else { format!("\n{key}: {value}\n") }
     });
     changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
 }

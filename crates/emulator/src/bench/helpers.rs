@@ -62,12 +62,11 @@ fn signed_decision(dir: &Path, request: &Json) -> Result<Json, String> {
     }))
 }
 
-/// Serves standard input and output until the input ends. `rest` are the arguments after `--`: `schema`, or
-/// nothing.
-pub(super) fn serve(dir: &Path, rest: &[String]) -> Exit {
+/// Serves standard input and output until the input ends. The only argument after `--` may be `schema`.
+pub(super) fn serve(dir: &Path, trailing_arguments: &[String]) -> Exit {
     let decision = std::fs::read_to_string(dir.join("decision.json")).unwrap_or_default();
     let mut helper = Helper { dir, decision: serde_json::from_str(&decision).unwrap_or_default() };
-    let arguments = std::iter::once("bench".to_owned()).chain(rest.iter().cloned());
+    let arguments = std::iter::once("bench".to_owned()).chain(trailing_arguments.iter().cloned());
     let code = kit::run(&mut helper, arguments, stdin().lock(), stdin().is_terminal(), stdout().lock());
     if code == 0 { Exit::Success } else { Exit::Failure }
 }
@@ -99,16 +98,21 @@ impl Provider for Helper<'_> {
         } else {
             self.decision.clone()
         };
-        Ok(Executed { outputs: value(&decision).as_object().cloned().unwrap_or_default(), undo: None })
+        Ok(Executed {
+            outputs: provider_value(&decision).as_object().cloned().unwrap_or_default(),
+            undo: None,
+        })
     }
 }
 
 /// Converts the types that occur in decisions: strings, booleans and objects.
-fn value(json: &Json) -> Value {
+fn provider_value(json: &Json) -> Value {
     match json {
         Json::Bool(flag) => Value::from(*flag),
         Json::String(text) => Value::from(text.as_str()),
-        Json::Object(members) => members.iter().map(|(name, json)| (name.clone(), value(json))).collect(),
+        Json::Object(members) => {
+            members.iter().map(|(name, json)| (name.clone(), provider_value(json))).collect()
+        }
         _ => Value::Null,
     }
 }

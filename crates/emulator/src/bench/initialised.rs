@@ -11,35 +11,35 @@ use tokio::process::Command;
 
 use super::StagingMode;
 use super::files::{set_key, write_script};
-use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, HELPER_MARGIN, wait_for_earlier};
+use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, HELPER_MARGIN, wait_for_warm_up_fleet};
 use super::probe::Probe;
 use super::rules::NAMES;
 use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::program;
 use crate::stage::{StageError, free_port, start_broker};
 
-/// The canary limit grows no further than this, the default of `staging.max_unconfirmed`.
-const HIGHEST_LIMIT: usize = 2000;
+/// The default of `staging.max_unconfirmed`.
+const MAX_CANARY_LIMIT: usize = 2000;
 /// Both helpers read the directory of the server's key from their input, and print the reply with it in the place of
 /// `@`.
-const PYTHON: &str = r#"#!/usr/bin/env python3
+const PYTHON_HELPER: &str = r#"#!/usr/bin/env python3
 import json, sys
 folder = json.load(sys.stdin)["ed25519_pubkey"]["directory"]
 print(r"""REPLY""".replace("@", folder))
 "#;
 const PRELOAD: &str = include_str!("../../../../packaging/preload.py");
-const SHELL: &str = r#"input=$(grep -o '"directory":"[^"]*'); folder=${input##*'"'}
+const SHELL_HELPER: &str = r#"input=$(grep -o '"directory":"[^"]*'); folder=${input##*'"'}
 cat <<END
 REPLY
 END"#;
 
 impl BenchRun<'_> {
     /// Runs `init` and starts the brokers.
-    pub(crate) async fn initialise(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
+    pub(crate) async fn set_up_with_init(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
         let (port, monitor) = (free_port()?, free_port()?);
-        let others = (1..self.setting.brokers).map(|_| free_port());
-        let ports = std::iter::once(Ok(port)).chain(others).collect::<Result<Vec<_>, _>>()?;
-        // A directory that is kept may have the network of an earlier run.
+        let other_ports = (1..self.setting.brokers).map(|_| free_port());
+        let ports = std::iter::once(Ok(port)).chain(other_ports).collect::<Result<Vec<_>, _>>()?;
+        // A directory from `--keep` may have the network of an earlier run.
         let dir = (1..u16::MAX)
             .map(|number| self.dir.join(format!("network{number}")))
             .find(|dir| !dir.exists())
@@ -82,9 +82,10 @@ impl BenchRun<'_> {
         let routes = ports.iter().map(|_| free_port()).collect::<Result<Vec<_>, _>>()?;
         let urls = json!(routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect::<Vec<_>>());
         for (port, route) in ports.iter().zip(&routes) {
-            let own = if ports.len() > 1 { format!("broker/127.0.0.1-{port}") } else { "broker".to_owned() };
+            let certificate_dir =
+                if ports.len() > 1 { format!("broker/127.0.0.1-{port}") } else { "broker".to_owned() };
             let [certificate, key] =
-                ["broker.pem", "broker.key"].map(|name| json!(network.join(&own).join(name)));
+                ["broker.pem", "broker.key"].map(|name| json!(network.join(&certificate_dir).join(name)));
             let dir = if children.broker.is_none() {
                 self.dir.to_owned()
             } else {
@@ -107,7 +108,7 @@ impl BenchRun<'_> {
                 .map_err(StageError::setup("the broker's configuration"))?;
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(file);
-            children.monitor(&mut command)?;
+            children.enable_monitoring(&mut command)?;
             let broker = start_broker(command, &dir, *port).await?;
             match children.broker {
                 None => children.broker = Some(broker),
@@ -119,26 +120,26 @@ impl BenchRun<'_> {
 
     /// Changes only what the setting asks for. Another provisioner has no rules, and gets the shell helper
     /// instead.
-    pub(super) fn adapt_initialised(&self, setup: &BenchNetwork) -> Result<(), StageError> {
+    pub(super) fn adapt_init_config(&self, setup: &BenchNetwork) -> Result<(), StageError> {
         let (setting, config) = (self.setting, &setup.network.config);
         let mut changes = Vec::new();
-        if setting.helper != "rules" || self.other.is_some() {
-            let (helper, reply) = (self.dir.join("helper"), reply(setup)?);
-            let mut script = SHELL.replace("REPLY", &reply.replace('@', "$folder"));
+        if setting.helper != "rules" || self.other_provisioner.is_some() {
+            let (helper, reply) = (self.dir.join("helper"), helper_reply(setup)?);
+            let mut script = SHELL_HELPER.replace("REPLY", &reply.replace('@', "$folder"));
             if !setting.helper_delay.is_zero() {
                 script = format!("sleep {}\n{script}", setting.helper_delay.as_secs_f64());
                 let limit = format!("{}s", (setting.helper_delay + HELPER_MARGIN).as_secs());
-                changes.extend(self.other.is_none().then(|| ("helper_timeout", json!(limit))));
+                changes.extend(self.other_provisioner.is_none().then(|| ("helper_timeout", json!(limit))));
             }
             write_script(&helper, &script)?;
             // The file stays executable when its text is replaced.
             if ["python", "preload"].contains(&setting.helper.as_str()) {
-                std::fs::write(&helper, PYTHON.replace("REPLY", &reply))
+                std::fs::write(&helper, PYTHON_HELPER.replace("REPLY", &reply))
                     .map_err(StageError::setup("the helper"))?;
             }
             changes.extend([("rules", Value::Null), ("helper", json!(helper))]);
 
-            if setting.helper == "preload" && self.other.is_none() {
+            if setting.helper == "preload" && self.other_provisioner.is_none() {
                 let wrapper = self.dir.join("preload.py");
                 write_script(&wrapper, "")?;
                 std::fs::write(&wrapper, PRELOAD).map_err(StageError::setup("the helper"))?;
@@ -147,7 +148,7 @@ impl BenchRun<'_> {
                 changes.extend([("helper", json!(command)), ("helper_protocol", json!("provider"))]);
             }
         }
-        if self.other.is_some() {
+        if self.other_provisioner.is_some() {
             changes.extend([
                 ("monitor_port", json!(setup.monitor)),
                 ("logfile", json!(self.dir.join("other.log"))),
@@ -173,23 +174,23 @@ impl BenchRun<'_> {
         probe: &mut Probe,
         children: &mut Children,
     ) -> Result<(), StageError> {
-        if !self.setting.proven || self.other.is_some() {
+        if !self.setting.proven || self.other_provisioner.is_some() {
             return Ok(());
         }
-        let servers = self.setting.servers.min(HIGHEST_LIMIT);
-        let mut command = self.fleet(network, servers, "proof{}.example.net");
+        let servers = self.setting.servers.min(MAX_CANARY_LIMIT);
+        let mut command = self.fleet_command(network, servers, "proof{}.example.net");
         command.args(["--restart-delay", "100ms"]);
         // A single connection has a wildcard, and would also get the requests for the measured servers.
         command.args(["--connections", "2"]);
-        children.earlier = Some(self.start("proof", command, false)?);
+        children.warm_up_fleet = Some(self.start("proof", command, false)?);
 
         let is_done = |_: &ProgressLine, probe: &Probe| probe.latest().sum(CONFIRMED) >= servers as f64;
-        wait_for_earlier("the servers for --proven were not confirmed", probe, children, is_done).await
+        wait_for_warm_up_fleet("the servers for --proven were not confirmed", probe, children, is_done).await
     }
 }
 
 /// What the rules of `init` decide, for a helper.
-fn reply(setup: &BenchNetwork) -> Result<String, StageError> {
+fn helper_reply(setup: &BenchNetwork) -> Result<String, StageError> {
     let config = std::fs::read_to_string(&setup.network.config).map_err(StageError::setup("the helper"))?;
     let issuer = config
         .lines()

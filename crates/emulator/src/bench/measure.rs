@@ -25,13 +25,13 @@ use crate::stage::{
     ChildProcess, ProgressView, ProvisioningProgress, Samples, StageError, Usage, free_port, start_broker,
 };
 
-/// Time to stop. The provisioner finishes its current work first.
-pub(super) const GRACE: Duration = Duration::from_secs(15);
-const WARM_LIMIT: Duration = Duration::from_mins(2);
+/// The provisioner finishes its current work before it stops.
+pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
+const WARM_UP_TIMEOUT: Duration = Duration::from_mins(2);
 /// How often the provisioner is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// How long the provisioner may take to notice that the last servers have restarted.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Added to the helper's own delay.
 pub(super) const HELPER_MARGIN: Duration = Duration::from_secs(30);
 
@@ -56,30 +56,29 @@ pub(crate) struct Children {
     pub(super) peers: Vec<ChildProcess>,
     pub(super) fleet: Option<ChildProcess>,
     /// With `--lone`: one server that starts after all others, to measure how long it waits.
-    lone: Option<ChildProcess>,
+    late_server: Option<ChildProcess>,
     /// The servers that were provisioned first: as a warm-up, or to raise the canary limit.
-    pub(super) earlier: Option<ChildProcess>,
+    pub(super) warm_up_fleet: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
-    /// The monitoring ports of the brokers.
-    monitors: Vec<u16>,
+    monitor_ports: Vec<u16>,
 }
 
 impl Children {
     pub(crate) async fn stop(&mut self) {
-        let fleets = [&mut self.lone, &mut self.fleet, &mut self.earlier].into_iter().flatten();
+        let fleets = [&mut self.late_server, &mut self.fleet, &mut self.warm_up_fleet].into_iter().flatten();
         let others = [&mut self.provisioner, &mut self.broker].into_iter().flatten();
         for running in fleets.chain(&mut self.peers).chain(others).chain(&mut self.brokers) {
-            running.stop(GRACE).await;
+            running.stop(STOP_GRACE).await;
         }
-        self.monitors.clear();
+        self.monitor_ports.clear();
     }
 
     /// Makes a nats-server show its counters, on the address on which it listens.
-    pub(super) fn monitor(&mut self, broker: &mut Command) -> Result<(), StageError> {
+    pub(super) fn enable_monitoring(&mut self, broker: &mut Command) -> Result<(), StageError> {
         let port = free_port()?;
         broker.args(["--http_port", &port.to_string()]);
-        self.monitors.push(port);
+        self.monitor_ports.push(port);
         Ok(())
     }
 
@@ -122,7 +121,7 @@ pub(crate) struct BenchRun<'a> {
     pub(crate) programs: &'a BenchPrograms,
     pub(crate) setting: &'a BenchSetting,
     /// Another provisioner to measure: a command with the placeholders `{config}` and `{choria_config}`.
-    pub(crate) other: Option<&'a [String]>,
+    pub(crate) other_provisioner: Option<&'a [String]>,
     /// The directory of this run.
     pub(crate) dir: &'a Path,
     pub(crate) view: &'a mut ProgressView,
@@ -136,48 +135,54 @@ impl BenchRun<'_> {
         children: &mut Children,
     ) -> Result<RunFigures, StageError> {
         let network = &setup.network;
-        if self.setting.discovered() {
+        if self.setting.measures_discovery() {
             // The servers start first, so the provisioner misses their startup events and has to search.
             let mut fleet = self.start_fleet(network, children)?;
             while !fleet.all_started() {
-                read(&mut fleet, children).await?;
+                read_progress(&mut fleet, children).await?;
             }
             let probe = self.start_provisioner(setup, children).await?;
-            self.follow(fleet, probe, [Usage::default(); 2], Some(Delivered::default()), network, children)
-                .await
+            self.follow_fleet(
+                fleet,
+                probe,
+                [Usage::default(); 2],
+                Some(Delivered::default()),
+                network,
+                children,
+            )
+            .await
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
             self.warm_up(network, &mut probe, children).await?;
             self.raise_canary_limit(network, &mut probe, children).await?;
-            probe.ask().await;
+            probe.sample().await;
             // The provisioner counts a server a moment after the fleet does.
-            let end = Instant::now() + CONFIRM_LIMIT;
+            let end = Instant::now() + CONFIRM_TIMEOUT;
             while to_count(probe.latest().sum(PROVISIONED)) < self.setting.warm_up as u64
                 && Instant::now() < end
             {
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                probe.ask().await;
+                probe.sample().await;
             }
             // The figures leave out the warm-up: its response times are dropped, and the messages and the
             // usage so far are subtracted later.
-            probe.forget();
-            let delivered = count_deliveries(&children.monitors).await;
+            probe.clear_response_times();
+            let delivered = count_deliveries(&children.monitor_ports).await;
             let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
-            self.follow(fleet, probe, before, delivered, network, children).await
+            self.follow_fleet(fleet, probe, before, delivered, network, children).await
         }
     }
 
-    /// Writes the network's files and starts its broker.
-    pub(crate) async fn stage(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
+    pub(crate) async fn set_up_network(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
         if self.setting.network == "init" {
-            let setup = self.initialise(children).await?;
+            let setup = self.set_up_with_init(children).await?;
             self.configure_admission(&setup.network)?;
             self.configure_renewal(&setup.network)?;
             self.make_rules_read_facts(&setup.network)?;
             self.add_second_network(&setup.network, children).await?;
-            self.adapt_initialised(&setup)?;
+            self.adapt_init_config(&setup)?;
             return Ok(setup);
         }
         let (port, monitor) = (free_port()?, free_port()?);
@@ -206,9 +211,9 @@ impl BenchRun<'_> {
         // fixed reply, which won't do with x509, where each server needs its own certificate.
         let mut helper = match setting.helper.as_str() {
             // Other provisioners only support a process per server.
-            "rules" if self.other.is_none() => PathBuf::new(),
+            "rules" if self.other_provisioner.is_none() => PathBuf::new(),
             "rules" => super::rules::example_helper(network, &setting.network)?,
-            "provider" if self.other.is_none() => {
+            "provider" if self.other_provisioner.is_none() => {
                 set_key(&network.config, "helper_protocol", &"provider".into())?;
                 let provider = network.dir.join("provider.sh");
                 let lab = self.programs.lab.display();
@@ -225,27 +230,27 @@ impl BenchRun<'_> {
             let seconds = setting.helper_delay.as_secs_f64();
             write_script(&slow, &format!("sleep {seconds}\nexec '{}'", helper.display()))?;
             helper = slow;
-            if self.other.is_none() {
+            if self.other_provisioner.is_none() {
                 let limit = format!("{}s", (setting.helper_delay + HELPER_MARGIN).as_secs());
                 set_key(&network.config, "helper_timeout", &limit.into())?;
             }
         }
         set_key(&network.config, "helper", &helper.to_string_lossy().into())?;
-        if setting.helper == "rules" && self.other.is_none() {
+        if setting.helper == "rules" && self.other_provisioner.is_none() {
             super::rules::use_rules(network, &setting.network)?;
         }
-        if setting.state && self.other.is_none() {
+        if setting.state && self.other_provisioner.is_none() {
             set_key(&network.config, "state_dir", &self.dir.join("state").to_string_lossy().into())?;
         }
         if self.instances() > 1 {
             set_key(&network.config, "cluster", &serde_json::json!({"mode": "shared"}))?;
         }
         match setting.staging {
-            StagingMode::Off if self.other.is_none() => {
+            StagingMode::Off if self.other_provisioner.is_none() => {
                 set_key(&network.config, "staging", &serde_json::json!({"enabled": false}))
             }
-            // This adds the provisioner's second login, with which it pings running servers.
-            StagingMode::Fleet if self.other.is_none() => {
+            // This adds the fleet connection, with which the provisioner pings running servers.
+            StagingMode::Fleet if self.other_provisioner.is_none() => {
                 std::fs::read_to_string(network.dir.join("fleet.yaml"))
                     .and_then(|fleet_section| {
                         std::fs::write(
@@ -266,13 +271,16 @@ impl BenchRun<'_> {
         children: &mut Children,
     ) -> Result<ChildProcess, StageError> {
         let mut command = if let Some(words) = &self.programs.broker {
-            let own = prepared.broker_config.to_string_lossy();
+            let nats_config = prepared.broker_config.to_string_lossy();
             let choria = prepared.choria_broker_config.to_string_lossy();
-            command_with_values(words, &[("{broker_config}", &own), ("{choria_broker_config}", &choria)])
+            command_with_values(
+                words,
+                &[("{broker_config}", &nats_config), ("{choria_broker_config}", &choria)],
+            )
         } else {
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(&prepared.broker_config);
-            children.monitor(&mut command)?;
+            children.enable_monitoring(&mut command)?;
             if self.instances() > 1 {
                 command.args(["--jetstream", "--store_dir", "jetstream"]);
             }
@@ -288,7 +296,7 @@ impl BenchRun<'_> {
         children: &mut Children,
     ) -> Result<Probe, StageError> {
         let BenchNetwork { network, monitor, port } = setup;
-        let command = if let Some(words) = self.other {
+        let command = if let Some(words) = self.other_provisioner {
             let (config, choria) =
                 (network.config.to_string_lossy(), network.choria_config.to_string_lossy());
             let mut command =
@@ -299,7 +307,7 @@ impl BenchRun<'_> {
             }
             command
         } else {
-            self.quartermaster(&network.config, &network.choria_config)
+            self.quartermaster_command(&network.config, &network.choria_config)
         };
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
         Samples::wait(provisioner, *monitor).await?;
@@ -307,7 +315,7 @@ impl BenchRun<'_> {
         // The probe also times `status` requests, which only Quartermaster answers. It has no credentials, which
         // other brokers require. The requests would make a first provisioning look more costly than a renewal.
         let skips_status = self.renews() || self.setting.skips_status;
-        let has_control = self.other.is_none() && self.programs.broker.is_none() && !skips_status;
+        let has_control = self.other_provisioner.is_none() && self.programs.broker.is_none() && !skips_status;
         Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
 
@@ -321,8 +329,7 @@ impl BenchRun<'_> {
         ChildProcess::start(name, command, self.dir, piped)
     }
 
-    /// The command that starts a fleet in this network.
-    pub(super) fn fleet(&self, network: &NetworkFiles, servers: usize, format: &str) -> Command {
+    pub(super) fn fleet_command(&self, network: &NetworkFiles, servers: usize, format: &str) -> Command {
         let mut command = Command::new(&self.programs.lab);
         command.arg("emulate").arg("--json").args(["--interval", "250ms"]).arg("--network").arg(&network.dir);
         command.args(["--servers", &servers.to_string(), "--identity-format", format]);
@@ -332,7 +339,7 @@ impl BenchRun<'_> {
         if self.has_two_networks() {
             command.args(["--fault", "dials_brokers=all"]);
         }
-        self.show_attestation(&mut command);
+        self.add_attestation_options(&mut command);
         command
     }
 
@@ -348,12 +355,12 @@ impl BenchRun<'_> {
             return Ok(());
         }
 
-        let mut command = self.fleet(network, servers, "warm{}.example.net");
+        let mut command = self.fleet_command(network, servers, "warm{}.example.net");
         command.args(["--until-done", "--restart-delay", "100ms"]);
-        children.earlier = Some(self.start("warm-up", command, false)?);
+        children.warm_up_fleet = Some(self.start("warm-up", command, false)?);
 
         let is_done = |line: &ProgressLine, _: &Probe| line.totals.provisioned == servers as u64;
-        wait_for_earlier("the warm-up servers were not provisioned", probe, children, is_done).await
+        wait_for_warm_up_fleet("the warm-up servers were not provisioned", probe, children, is_done).await
     }
 
     fn start_fleet(
@@ -362,7 +369,7 @@ impl BenchRun<'_> {
         children: &mut Children,
     ) -> Result<FleetOutput, StageError> {
         let setting = self.setting;
-        let mut command = self.fleet(network, setting.servers, "node{}.example.net");
+        let mut command = self.fleet_command(network, setting.servers, "node{}.example.net");
         let millis = |time: Duration| format!("{}ms", whole_ms(time));
         command.args(["--connections", &setting.connections.to_string()]);
         command.args(["--reply-delay", &millis(setting.reply_delay), "--ramp", &millis(setting.ramp)]);
@@ -393,60 +400,60 @@ impl BenchRun<'_> {
     }
 
     /// Follows the fleet until all servers are back or the time limit is reached, and computes the figures.
-    /// `before` is the earlier usage of provisioner and broker.
-    async fn follow(
+    async fn follow_fleet(
         &mut self,
         mut fleet: FleetOutput,
         mut probe: Probe,
-        before: [Usage; 2],
+        usage_before: [Usage; 2],
         delivered_before: Option<Delivered>,
         network: &NetworkFiles,
         children: &mut Children,
     ) -> Result<RunFigures, StageError> {
         let baseline = probe.latest().clone();
-        let since = |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
+        let counted_since_start =
+            |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
         let servers = self.setting.servers as u64;
         let end = Instant::now() + self.setting.timeout;
         let mut ticks = tokio::time::interval(SAMPLE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut lone: Option<FleetOutput> = None;
-        let mut all_back: Option<Instant> = None;
+        let mut all_back_at: Option<Instant> = None;
         let mut most_waiting = 0;
         loop {
             tokio::select! {
-                error = ended(children.provisioner.as_mut()) => return Err(error),
-                more = fleet.next() => {
-                    if !more {
-                        return Err(ended(children.fleet.as_mut()).await);
+                error = wait_for_exit(children.provisioner.as_mut()) => return Err(error),
+                has_line = fleet.next() => {
+                    if !has_line {
+                        return Err(wait_for_exit(children.fleet.as_mut()).await);
                     }
                     let stats = &fleet.latest.totals;
                     self.view.show(ProvisioningProgress {
                         provisioned: stats.provisioned,
                         waiting: stats.provisioning + stats.down,
                         restarting: stats.restarting,
-                        failures: since(&probe, FAILURES),
-                        helper_runs: since(&probe, HELPER_RUNS),
+                        failures: counted_since_start(&probe, FAILURES),
+                        helper_runs: counted_since_start(&probe, HELPER_RUNS),
                     });
                     if self.setting.lone && lone.is_none() && fleet.all_started() {
-                        let command = self.fleet(network, 1, "lone{}.example.net");
-                        lone = FleetOutput::of(children.lone.insert(self.start("lone", command, true)?));
+                        let command = self.fleet_command(network, 1, "lone{}.example.net");
+                        lone = FleetOutput::of(children.late_server.insert(self.start("lone", command, true)?));
                     }
                     if stats.provisioned == servers {
-                        all_back.get_or_insert_with(Instant::now);
+                        all_back_at.get_or_insert_with(Instant::now);
                     } else if self.setting.fault.is_empty() {
-                        children.check_progress(&fleet.latest, since(&probe, FAILURES))?;
+                        children.check_progress(&fleet.latest, counted_since_start(&probe, FAILURES))?;
                     } else if stats.provisioned + stats.stopped + stats.vanished == servers {
                         break;
                     }
                 }
-                () = next_of(lone.as_mut()) => {}
+                () = read_optional_progress(lone.as_mut()) => {}
                 _ = ticks.tick() => {
-                    probe.ask().await;
+                    probe.sample().await;
                     most_waiting = most_waiting.max(to_count(probe.latest().sum("choria_provisioner_work_queue_entries")));
                     let lone_done = lone.as_ref().is_none_or(|lone| lone.latest.totals.provisioned == 1);
-                    let confirmed = since(&probe, CONFIRMED) >= servers
-                        && since(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
-                    if lone_done && all_back.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_LIMIT) {
+                    let confirmed = counted_since_start(&probe, CONFIRMED) >= servers
+                        && counted_since_start(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
+                    if lone_done && all_back_at.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_TIMEOUT) {
                         break;
                     }
                 }
@@ -454,35 +461,38 @@ impl BenchRun<'_> {
             }
         }
         self.view.clear();
-        let ([provisioner, broker], of_fleet) = (children.usage(), usage(children.fleet.as_ref()));
+        let ([provisioner, broker], fleet_usage) = (children.usage(), usage(children.fleet.as_ref()));
         // Servers that started before the provisioner are timed from the first request, not from their start.
-        let elapsed = if self.setting.discovered() {
+        let elapsed = if self.setting.measures_discovery() {
             fleet.latest.times.served_ms
         } else {
             fleet.latest.times.worked_ms
         };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
         let configured = fleet.latest.totals.configures.min(servers) as f64;
-        let delivered = count_deliveries(&children.monitors).await.zip(delivered_before);
-        let for_one = |now: u64, before: u64| now.saturating_sub(before) as f64 / servers as f64;
+        let delivered = count_deliveries(&children.monitor_ports).await.zip(delivered_before);
+        let per_server = |now: u64, before: u64| now.saturating_sub(before) as f64 / servers as f64;
         let figures = RunFigures {
             servers,
             provisioned: fleet.latest.totals.provisioned,
             duplicate_configures: fleet.latest.totals.repeated_configures,
-            failures: since(&probe, FAILURES),
-            confirmed: since(&probe, CONFIRMED),
-            helper_runs: since(&probe, HELPER_RUNS),
+            failures: counted_since_start(&probe, FAILURES),
+            confirmed: counted_since_start(&probe, CONFIRMED),
+            helper_runs: counted_since_start(&probe, HELPER_RUNS),
             median_attempt_ms: fleet.latest.times.median_attempt_ms,
             elapsed_s,
             serving_s: Duration::from_millis(fleet.latest.times.back_ms.unwrap_or(0)).as_secs_f64(),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
-            provisioner: Consumption::between(before[0], provisioner),
-            helpers_cpu_s: provisioner.children_cpu.saturating_sub(before[0].children_cpu).as_secs_f64(),
+            provisioner: Consumption::between(usage_before[0], provisioner),
+            helpers_cpu_s: provisioner
+                .children_cpu
+                .saturating_sub(usage_before[0].children_cpu)
+                .as_secs_f64(),
             journal_mib: self.journal_mib(network),
-            broker: Consumption::between(before[1], broker),
-            fleet: Consumption::between(Usage::default(), of_fleet),
-            deliveries_per_server: delivered.map(|(now, before)| for_one(now.messages, before.messages)),
-            delivered_kb_per_server: delivered.map(|(now, before)| for_one(now.bytes, before.bytes) / 1e3),
+            broker: Consumption::between(usage_before[1], broker),
+            fleet: Consumption::between(Usage::default(), fleet_usage),
+            deliveries_per_server: delivered.map(|(now, before)| per_server(now.messages, before.messages)),
+            delivered_kb_per_server: delivered.map(|(now, before)| per_server(now.bytes, before.bytes) / 1e3),
             steps: step_latencies(&baseline, probe.latest()),
             helper_wait: latency(&baseline, probe.latest(), "quartermaster_helper_wait_seconds"),
             queue_wait: latency(&baseline, probe.latest(), "quartermaster_queue_wait_seconds"),
@@ -509,18 +519,18 @@ const HELPER_RUNS: &str = "choria_provisioner_helper_time_count";
 const PROVISIONED: &str = "choria_provisioner_provisioned";
 pub(super) const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
 
-/// Waits for the servers that are provisioned before the measurement. `what` is the error if they are late.
-pub(super) async fn wait_for_earlier(
+/// `what` is the error if the servers are late.
+pub(super) async fn wait_for_warm_up_fleet(
     what: &'static str,
     probe: &mut Probe,
     children: &Children,
     is_done: impl Fn(&ProgressLine, &Probe) -> bool,
 ) -> Result<(), StageError> {
-    let Some(fleet) = &children.earlier else { return Ok(()) };
-    let deadline = Instant::now() + WARM_LIMIT;
+    let Some(fleet) = &children.warm_up_fleet else { return Ok(()) };
+    let deadline = Instant::now() + WARM_UP_TIMEOUT;
 
     while Instant::now() < deadline {
-        probe.ask().await;
+        probe.sample().await;
         let line = logged_progress(fleet);
         if is_done(&line, probe) {
             return Ok(());
@@ -529,31 +539,31 @@ pub(super) async fn wait_for_earlier(
         children.check_progress(&line, to_count(probe.latest().sum(FAILURES)))?;
         tokio::time::sleep(SAMPLE_EVERY / 5).await;
     }
-    Err(fleet.too_late(what, WARM_LIMIT))
+    Err(fleet.too_late(what, WARM_UP_TIMEOUT))
 }
 
 fn usage(running: Option<&ChildProcess>) -> Usage {
     running.and_then(ChildProcess::usage).unwrap_or_default()
 }
 
-async fn ended(running: Option<&mut ChildProcess>) -> StageError {
+async fn wait_for_exit(running: Option<&mut ChildProcess>) -> StageError {
     match running {
         Some(running) => running.exited().await,
         None => std::future::pending().await,
     }
 }
 
-async fn read(fleet: &mut FleetOutput, children: &mut Children) -> Result<(), StageError> {
-    if fleet.next().await { Ok(()) } else { Err(ended(children.fleet.as_mut()).await) }
+async fn read_progress(fleet: &mut FleetOutput, children: &mut Children) -> Result<(), StageError> {
+    if fleet.next().await { Ok(()) } else { Err(wait_for_exit(children.fleet.as_mut()).await) }
 }
 
 /// Reads the next line of an optional fleet. Never returns if there is none or it has ended.
-async fn next_of(fleet: Option<&mut FleetOutput>) {
-    let more = match fleet {
+async fn read_optional_progress(fleet: Option<&mut FleetOutput>) {
+    let has_line = match fleet {
         Some(fleet) => fleet.next().await,
         None => false,
     };
-    if !more {
+    if !has_line {
         std::future::pending::<()>().await;
     }
 }

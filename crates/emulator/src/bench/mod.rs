@@ -97,7 +97,7 @@ pub(crate) fn run(args: &BenchArgs) -> Exit {
     if let Some(dir) = &args.provide_as {
         return helpers::serve(dir, &args.rest);
     }
-    match commands(args) {
+    match check_options(args) {
         Ok([against, broker]) => block_on(bench(args, against, broker)),
         Err(why) => {
             let _ = writeln!(std::io::stderr(), "error: {why}");
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &BenchArgs) -> Exit {
 }
 
 /// Refuses options that don't go together, and returns the words of `--against` and `--broker`.
-fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
+fn check_options(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
     if ["provider", "rules"].contains(&args.setting.helper.as_str()) && !args.setting.helper_delay.is_zero() {
         return Err("--helper-delay cannot be used with the long-running helper, or with rules".to_owned());
     }
@@ -146,19 +146,23 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
         }
         _ => {}
     }
-    let against = words("--against", args.against.as_deref(), &["{config}", "{choria_config}"])?;
-    Ok([against, words("--broker", args.broker.as_deref(), &[])?])
+    let against = split_command("--against", args.against.as_deref(), &["{config}", "{choria_config}"])?;
+    Ok([against, split_command("--broker", args.broker.as_deref(), &[])?])
 }
 
 /// Splits a command line like a shell, without running one. It must contain the given placeholders.
-fn words(option: &str, text: Option<&str>, placeholders: &[&str]) -> Result<Option<Vec<String>>, String> {
+fn split_command(
+    option: &str,
+    text: Option<&str>,
+    placeholders: &[&str],
+) -> Result<Option<Vec<String>>, String> {
     let Some(text) = text else { return Ok(None) };
     let mut words = split(text).map_err(|error| format!("{option}: {error}"))?;
     let Some(program) = words.first_mut().filter(|program| !program.is_empty()) else {
         return Err(format!("{option}: the command is empty"));
     };
     // The program is started in another directory.
-    *program = absolute(program);
+    *program = absolute_program(program);
     match placeholders.iter().find(|needed| !words.iter().any(|word| word.contains(**needed))) {
         Some(missing) => Err(format!("{option}: {missing} is missing")),
         None => Ok(Some(words)),
@@ -178,7 +182,7 @@ async fn bench(
     let lab = program("quartermaster-lab").map_err(StageError::Program)?;
     let programs = BenchPrograms { has_init: false, provisioner, lab, nats_server, broker };
     let mut bench = BenchRunner { args, programs, against, children: Children::default() };
-    let outcome = until_interrupted(Box::pin(bench.work())).await;
+    let outcome = until_interrupted(Box::pin(bench.run_measurement())).await;
     bench.children.stop().await;
     let Some((text, good)) = outcome? else { return Ok(Exit::Failure) };
     let _ = writeln!(std::io::stdout(), "{text}");
@@ -194,18 +198,18 @@ struct BenchRunner<'a> {
 
 impl BenchRunner<'_> {
     /// Runs the requested measurement. Returns the text to print and whether all runs succeeded.
-    async fn work(&mut self) -> Result<(String, bool), StageError> {
+    async fn run_measurement(&mut self) -> Result<(String, bool), StageError> {
         let args = self.args;
         let as_json = |value: serde_json::Result<String>| value.unwrap_or_default();
         if let Some(length) = args.soak {
             let soak = self.soak(length).await?;
             let text = if args.json { as_json(serde_json::to_string(&soak)) } else { soak.text() };
-            return Ok((text, soak.good()));
+            return Ok((text, soak.is_good()));
         }
         if args.sweep.is_empty() {
             let report = self.report(args.setting.servers).await?;
             let text = if args.json { as_json(serde_json::to_string(&report)) } else { report.text() };
-            return Ok((text, report.complete()));
+            return Ok((text, report.is_complete()));
         }
         let mut sizes: Vec<usize> =
             args.sweep.iter().filter_map(|size| usize::try_from(*size).ok()).collect();
@@ -223,7 +227,7 @@ impl BenchRunner<'_> {
             let tables: Vec<String> = reports.iter().map(BenchReport::text).collect();
             format!("{}\n\npicture: {}", tables.join("\n\n"), args.svg.display())
         };
-        Ok((text, reports.iter().all(BenchReport::complete)))
+        Ok((text, reports.iter().all(BenchReport::is_complete)))
     }
 
     fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
@@ -231,17 +235,17 @@ impl BenchRunner<'_> {
         // With discovery, the warm-up servers would be found together with the measured ones. With the fleet
         // connection, they would be the few servers that the canary rollout tries first, and exit before they are
         // pinged. `--proven` provisions other servers first anyway.
-        let warm_up = if setting.discovered() || setting.proven || staging == StagingMode::Fleet {
+        let warm_up = if setting.measures_discovery() || setting.proven || staging == StagingMode::Fleet {
             0
         } else {
             setting.warm_up.min(servers)
         };
-        BenchSetting { servers, warm_up, staging, helper: absolute(&setting.helper), ..setting }
+        BenchSetting { servers, warm_up, staging, helper: absolute_program(&setting.helper), ..setting }
     }
 
     async fn soak(&mut self, length: Duration) -> Result<self::soak::Soak, StageError> {
         let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers, StagingMode::On) };
-        let (machine, versions) = (MachineInfo::here(), Versions::of(&self.programs, None));
+        let (machine, versions) = (MachineInfo::detect(), Versions::of(&self.programs, None));
         let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
         let mut view = ProgressView::new(length.as_secs());
         view.say(&format!(
@@ -249,8 +253,13 @@ impl BenchRunner<'_> {
             setting.servers,
             length.as_secs()
         ));
-        let mut run =
-            BenchRun { programs: &self.programs, setting: &setting, other: None, dir: &dir, view: &mut view };
+        let mut run = BenchRun {
+            programs: &self.programs,
+            setting: &setting,
+            other_provisioner: None,
+            dir: &dir,
+            view: &mut view,
+        };
         let soak = run.soak(length, machine, versions, &mut self.children).await;
         view.clear();
         self.children.stop().await;
@@ -259,23 +268,24 @@ impl BenchRunner<'_> {
 
     async fn report(&mut self, servers: usize) -> Result<BenchReport, StageError> {
         let args = self.args;
-        let (first, others): (_, &[_]) = match args.staging.split_first() {
-            Some((first, others)) => (*first, others),
+        let (first, further_modes): (_, &[_]) = match args.staging.split_first() {
+            Some((first, further_modes)) => (*first, further_modes),
             None if args.sweep.is_empty() && args.broker.is_none() => {
                 (StagingMode::On, &[StagingMode::Off, StagingMode::Fleet])
             }
             None => (StagingMode::On, &[]),
         };
-        let (setting, machine) = (self.setting(servers, first), MachineInfo::here());
+        let (setting, machine) = (self.setting(servers, first), MachineInfo::detect());
         let against = self.against.clone();
 
-        // In turns, so that a change in the machine's speed affects all alike.
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        let mut staging: Vec<_> = others.iter().map(|&mode| StagingRuns { mode, runs: Vec::new() }).collect();
+        // The runs alternate, so that a change in the machine's speed affects all of them alike.
+        let (mut quartermaster_runs, mut other_provisioner_runs) = (Vec::new(), Vec::new());
+        let mut staging: Vec<_> =
+            further_modes.iter().map(|&mode| StagingRuns { mode, runs: Vec::new() }).collect();
         for number in 1..=args.runs {
-            ours.push(self.run(&setting, None, number).await?);
+            quartermaster_runs.push(self.run(&setting, None, number).await?);
             if against.is_some() {
-                theirs.push(self.run(&setting, against.as_deref(), number).await?);
+                other_provisioner_runs.push(self.run(&setting, against.as_deref(), number).await?);
             }
             for StagingRuns { mode, runs } in &mut staging {
                 let setting = self.setting(servers, *mode);
@@ -284,17 +294,17 @@ impl BenchRunner<'_> {
         }
 
         let versions = Versions::of(&self.programs, self.args.against.clone());
-        Ok(BenchReport::new(machine, versions, setting, ours, staging, theirs))
+        Ok(BenchReport::new(machine, versions, setting, quartermaster_runs, staging, other_provisioner_runs))
     }
 
     /// One run of one provisioner, which starts and stops its own processes.
     async fn run(
         &mut self,
         setting: &BenchSetting,
-        other: Option<&[String]>,
+        other_provisioner: Option<&[String]>,
         number: u32,
     ) -> Result<RunFigures, StageError> {
-        let (name, title) = if other.is_none() {
+        let (name, title) = if other_provisioner.is_none() {
             let mode = setting.staging;
             (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
         } else {
@@ -305,8 +315,9 @@ impl BenchRunner<'_> {
         let (dir, _temporary) = work_dir(keep.as_deref())?;
         let mut view = ProgressView::new(servers as u64);
         view.say(&format!("{title}, run {number} of {runs}: {servers} servers"));
-        let mut run = BenchRun { programs: &self.programs, setting, other, dir: &dir, view: &mut view };
-        let setup = run.stage(&mut self.children).await?;
+        let mut run =
+            BenchRun { programs: &self.programs, setting, other_provisioner, dir: &dir, view: &mut view };
+        let setup = run.set_up_network(&mut self.children).await?;
         let figures = run.measure(&setup, &mut self.children).await;
         view.clear();
         self.children.stop().await;
@@ -446,20 +457,19 @@ fn as_millis<T: Copy + Into<Option<Duration>>, S: Serializer>(
 }
 
 impl BenchSetting {
-    /// The highest possible number of servers per minute with this helper delay; `None` without a delay.
-    fn helper_limit(&self) -> Option<f64> {
+    /// In servers per minute; `None` without a delay.
+    fn max_rate_with_helper_delay(&self) -> Option<f64> {
         let workers = self.workers as f64 * f64::from(self.instances);
         (!self.helper_delay.is_zero()).then(|| workers * 60.0 / self.helper_delay.as_secs_f64())
     }
 
-    /// Whether the servers are running before the provisioner starts.
-    fn discovered(&self) -> bool {
+    fn measures_discovery(&self) -> bool {
         self.announce == "discovery"
     }
 }
 
 /// Makes a relative path absolute. A plain name stays, because it is looked up in the PATH.
-fn absolute(program: &str) -> String {
+fn absolute_program(program: &str) -> String {
     let absolute = std::path::absolute(program).ok().filter(|_| program.contains('/'));
     absolute.as_deref().map_or(program, |path: &Path| path.to_str().unwrap_or(program)).to_owned()
 }
@@ -471,7 +481,7 @@ mod tests {
 
     #[test]
     fn a_command_that_cannot_know_its_configuration_is_refused() {
-        let against = |text| words("--against", Some(text), &["{config}", "{choria_config}"]);
+        let against = |text| split_command("--against", Some(text), &["{config}", "{choria_config}"]);
         assert_eq!(against("p --a {config} {choria_config}").unwrap().unwrap().len(), 4);
         for (text, expected) in [
             ("peer --choria-config {choria_config}", "--against: {config} is missing"),

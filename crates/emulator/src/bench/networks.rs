@@ -10,7 +10,7 @@ use crate::stage::{StageError, free_port};
 impl BenchRun<'_> {
     /// Other provisioners can't monitor several networks.
     pub(super) const fn has_two_networks(&self) -> bool {
-        self.setting.two_networks && self.other.is_none()
+        self.setting.two_networks && self.other_provisioner.is_none()
     }
 
     /// Starts the second broker, declares its network, and sends it the servers with even numbers.

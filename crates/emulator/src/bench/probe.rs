@@ -14,9 +14,8 @@ use serde::Serialize;
 use super::figures::ResponseTimes;
 use crate::stage::Samples;
 
-const LIMIT: Duration = Duration::from_secs(5);
-/// Time limit for connecting to control.
-const CONNECT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The control request that is measured: the status, which operators use most.
 const STATUS_SUBJECT: &str = "quartermaster.status";
 
@@ -25,39 +24,40 @@ pub(super) struct Probe {
     /// The ports of the other instances, whose samples are added.
     peers: Vec<u16>,
     control: Option<Client>,
-    metrics_taken: Vec<Option<Duration>>,
-    control_taken: Vec<Option<Duration>>,
+    metrics_times: Vec<Option<Duration>>,
+    control_times: Vec<Option<Duration>>,
     latest: Samples,
 }
 
-/// Waits until control answers. It starts later than the metrics.
-async fn answers(client: &Client) -> bool {
-    let end = Instant::now() + LIMIT;
+/// The control service starts later than the metrics.
+async fn wait_for_control(client: &Client) -> bool {
+    let end = Instant::now() + REQUEST_TIMEOUT;
     while client.request(STATUS_SUBJECT, "{}".into()).await.is_err() {
         if Instant::now() > end {
             return false;
         }
-        tokio::time::sleep(CONNECT / 40).await;
+        tokio::time::sleep(CONNECT_TIMEOUT / 40).await;
     }
     true
 }
 
 impl Probe {
-    /// Probes the provisioner's metrics port and, if `broker` is given and control answers there, control.
+    /// The control service is only probed if `broker` is given and the service answers there.
     pub(super) async fn new(port: u16, peers: Vec<u16>, broker: Option<String>) -> Self {
         let mut probe = Self {
             port,
             peers,
             control: None,
-            metrics_taken: Vec::new(),
-            control_taken: Vec::new(),
+            metrics_times: Vec::new(),
+            control_times: Vec::new(),
             latest: Samples::default(),
         };
         if let Some(broker) = broker {
-            let options =
-                async_nats::ConnectOptions::new().connection_timeout(CONNECT).request_timeout(Some(LIMIT));
-            if let Ok(Ok(client)) = tokio::time::timeout(CONNECT, options.connect(broker)).await
-                && answers(&client).await
+            let options = async_nats::ConnectOptions::new()
+                .connection_timeout(CONNECT_TIMEOUT)
+                .request_timeout(Some(REQUEST_TIMEOUT));
+            if let Ok(Ok(client)) = tokio::time::timeout(CONNECT_TIMEOUT, options.connect(broker)).await
+                && wait_for_control(&client).await
             {
                 probe.control = Some(client);
             }
@@ -65,14 +65,14 @@ impl Probe {
         probe
     }
 
-    pub(super) async fn ask(&mut self) {
+    pub(super) async fn sample(&mut self) {
         let begin = Instant::now();
         let samples = Samples::get(self.port).await;
-        self.metrics_taken.push(samples.as_ref().map(|_| begin.elapsed()));
-        let others: Option<Vec<_>> =
+        self.metrics_times.push(samples.as_ref().map(|_| begin.elapsed()));
+        let peer_samples: Option<Vec<_>> =
             join_all(self.peers.iter().map(|port| Samples::get(*port))).await.into_iter().collect();
-        if let Some((mut samples, others)) = samples.zip(others) {
-            for other in others {
+        if let Some((mut samples, peer_samples)) = samples.zip(peer_samples) {
+            for other in peer_samples {
                 samples.add(other);
             }
             self.latest = samples;
@@ -80,7 +80,7 @@ impl Probe {
         if let Some(control) = &self.control {
             let begin = Instant::now();
             let answered = control.request(STATUS_SUBJECT, "{}".into()).await.is_ok();
-            self.control_taken.push(answered.then(|| begin.elapsed()));
+            self.control_times.push(answered.then(|| begin.elapsed()));
         }
     }
 
@@ -89,19 +89,18 @@ impl Probe {
         &self.latest
     }
 
-    /// Discards the response times of the warm-up.
-    pub(super) fn forget(&mut self) {
-        self.metrics_taken.clear();
-        self.control_taken.clear();
+    pub(super) fn clear_response_times(&mut self) {
+        self.metrics_times.clear();
+        self.control_times.clear();
     }
 
     pub(super) fn metrics_answer(&self) -> ResponseTimes {
-        ResponseTimes::of(&self.metrics_taken)
+        ResponseTimes::of(&self.metrics_times)
     }
 
-    /// Response times of control, if it can be asked.
+    /// `None` if the control service is not probed.
     pub(super) fn control_answer(&self) -> Option<ResponseTimes> {
-        self.control.as_ref().map(|_| ResponseTimes::of(&self.control_taken))
+        self.control.as_ref().map(|_| ResponseTimes::of(&self.control_times))
     }
 }
 
@@ -126,20 +125,20 @@ struct Histogram {
 /// Latencies by step of provisioning, from Quartermaster's histograms or else from the summaries that the
 /// Choria Provisioner exports too. Those label each request as `AGENT#ACTION`.
 pub(super) fn step_latencies(before: &Samples, after: &Samples) -> BTreeMap<String, Latency> {
-    let ours = latencies(before, after, "quartermaster_step_seconds", "step");
-    if !ours.is_empty() {
-        return ours;
+    let from_histograms = latencies(before, after, "quartermaster_step_seconds", "step");
+    if !from_histograms.is_empty() {
+        return from_histograms;
     }
-    let mut theirs = latencies(before, after, "choria_provisioner_rpc_time", "rpc");
-    theirs = theirs
+    let mut from_summaries = latencies(before, after, "choria_provisioner_rpc_time", "rpc");
+    from_summaries = from_summaries
         .into_iter()
         .map(|(name, latency)| (name.rsplit('#').next().unwrap_or(&name).to_owned(), latency))
         .collect();
-    theirs.extend(
+    from_summaries.extend(
         latency(before, after, "choria_provisioner_helper_time")
             .map(|latency| ("helper".to_owned(), latency)),
     );
-    theirs
+    from_summaries
 }
 
 /// The first series of a metric whose labels don't matter.
@@ -149,7 +148,7 @@ pub(super) fn latency(before: &Samples, after: &Samples, name: &str) -> Option<L
 
 /// The latencies of what was observed between two scrapes, by the value of `label`.
 fn latencies(before: &Samples, after: &Samples, name: &str, label: &str) -> BTreeMap<String, Latency> {
-    let (before, after) = (gather(before, name, label), gather(after, name, label));
+    let (before, after) = (histograms_by_label(before, name, label), histograms_by_label(after, name, label));
     let nothing = Histogram::default();
     let since = after.into_iter().map(|(key, after)| {
         let latency = after.since(before.get(&key).unwrap_or(&nothing)).latency();
@@ -158,7 +157,7 @@ fn latencies(before: &Samples, after: &Samples, name: &str, label: &str) -> BTre
     since.filter(|(_, latency)| latency.count > 0).collect()
 }
 
-fn gather(samples: &Samples, name: &str, label: &str) -> BTreeMap<String, Histogram> {
+fn histograms_by_label(samples: &Samples, name: &str, label: &str) -> BTreeMap<String, Histogram> {
     let mut found: BTreeMap<String, Histogram> = BTreeMap::new();
     for sample in &samples.0 {
         let Some(kind) = sample.name.strip_prefix(name) else { continue };

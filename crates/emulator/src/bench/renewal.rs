@@ -1,7 +1,7 @@
 //! `--renew`: reprovisions the servers of a run, first one and then all.
 //!
 //! With `renewal.ask_servers`, each server that has come into service gets an authorization check. Each part of the
-//! measurement waits for these checks, so that none counts for the next.
+//! measurement waits for these checks, so that their cost is not attributed to the next part.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::stage::StageError;
 
 /// The highest `renewal.rate`, in servers per minute.
-const RATE: u32 = 6000;
+const MAX_RENEWAL_RATE: u32 = 6000;
 /// A failure limit that leaves room for all servers that are in progress at that rate.
 const MAX_FAILURES: u32 = 2000;
 
@@ -44,7 +44,7 @@ impl BenchRun<'_> {
         }
 
         let start = format!(
-            "\nrenewal: {{rate: {RATE}, max_failures: {MAX_FAILURES}, ask_servers: {}, ",
+            "\nrenewal: {{rate: {MAX_RENEWAL_RATE}, max_failures: {MAX_FAILURES}, ask_servers: {}, ",
             !self.setting.skips_authorization_checks
         );
         replace_in(&network.config, "\nrenewal: {", &start)
@@ -52,7 +52,7 @@ impl BenchRun<'_> {
 
     /// Other provisioners can't renew.
     pub(super) const fn renews(&self) -> bool {
-        self.setting.renew && self.other.is_none()
+        self.setting.renew && self.other_provisioner.is_none()
     }
 
     /// With `--renew`: it is an error unless all servers are renewed.

@@ -26,13 +26,13 @@ pub(super) struct MachineInfo {
 }
 
 impl MachineInfo {
-    pub(super) fn here() -> Self {
+    pub(super) fn detect() -> Self {
         let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
         let kernel = rustix::system::uname();
         Self {
-            processor: processor(&read("/proc/cpuinfo")),
+            processor: cpu_model(&read("/proc/cpuinfo")),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
-            memory_mib: memory(&read("/proc/meminfo")),
+            memory_mib: memory_mib(&read("/proc/meminfo")),
             kernel: format!("{} {}", kernel.sysname().to_string_lossy(), kernel.release().to_string_lossy()),
             load_before: read("/proc/loadavg")
                 .split(' ')
@@ -50,13 +50,13 @@ impl MachineInfo {
     }
 }
 
-fn processor(cpuinfo: &str) -> String {
+fn cpu_model(cpuinfo: &str) -> String {
     let line = cpuinfo.lines().find(|line| line.starts_with("model name"));
     line.and_then(|line| line.split_once(':'))
         .map_or_else(|| std::env::consts::ARCH.to_owned(), |(_, name)| name.trim().to_owned())
 }
 
-fn memory(meminfo: &str) -> u64 {
+fn memory_mib(meminfo: &str) -> u64 {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or(0) / 1024
 }
@@ -136,10 +136,9 @@ impl BenchReport {
         Self { machine, versions, setting, runs, summary, staging, against, ratios }
     }
 
-    /// Whether every server of every run was provisioned.
-    pub(super) fn complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         let further = self.staging.iter().flat_map(|staging| &staging.runs);
-        self.runs.iter().chain(further).chain(&self.against).all(RunFigures::complete)
+        self.runs.iter().chain(further).chain(&self.against).all(RunFigures::is_complete)
     }
 
     pub(super) fn text(&self) -> String {
@@ -162,53 +161,52 @@ impl BenchReport {
                 String::new()
             },
         );
-        let _ = writeln!(text, "{}", self.figures());
+        let _ = writeln!(text, "{}", self.figure_table());
         if !self.staging.is_empty() {
-            let _ = writeln!(text, "{}", self.speeds());
+            let _ = writeln!(text, "{}", self.speed_table());
         }
         if !self.ratios.is_empty() {
             let other = self.versions.against.as_deref().unwrap_or("the other provisioner");
-            let _ = writeln!(text, "against {other}\n{}", self.comparison());
+            let _ = writeln!(text, "against {other}\n{}", self.comparison_table());
         }
-        let _ = write!(text, "{}", self.latencies());
+        let _ = write!(text, "{}", self.latency_table());
         text
     }
 
-    fn figures(&self) -> Table {
+    fn figure_table(&self) -> Table {
         let mut table = table(&["", "min", "median", "max"]);
         let counted =
             |count: fn(&RunFigures) -> u64| Spread::of(self.runs.iter().map(|run| count(run) as f64));
-        add(&mut table, "provisioned", counted(|run| run.provisioned));
-        add(&mut table, "duplicate configure requests", counted(|run| run.duplicate_configures));
+        add_spread_row(&mut table, "provisioned", counted(|run| run.provisioned));
+        add_spread_row(&mut table, "duplicate configure requests", counted(|run| run.duplicate_configures));
         for summary in &self.summary {
-            add(&mut table, label(summary.figure), summary.spread);
+            add_spread_row(&mut table, label(summary.figure), summary.spread);
         }
-        // A slow helper, the program that runs for each server, caps the rate at one run for each worker at a
-        // time.
-        if let Some(limit) = self.setting.helper_limit() {
+        // A slow helper caps the rate, because each worker runs it for one server at a time.
+        if let Some(limit) = self.setting.max_rate_with_helper_delay() {
             let share = Spread::of(self.runs.iter().map(|run| run.per_minute * 100.0 / limit));
-            add(&mut table, "rate, % of the maximum with this helper", share);
+            add_spread_row(&mut table, "rate, % of the maximum with this helper", share);
         }
-        add(&mut table, "peak queue length", counted(|run| run.most_waiting));
+        add_spread_row(&mut table, "peak queue length", counted(|run| run.most_waiting));
         let answers = |times: fn(&RunFigures) -> f64| Spread::of(self.runs.iter().map(times));
-        add(&mut table, "slowest /metrics response, ms", answers(|run| run.metrics_answer.max_ms));
+        add_spread_row(&mut table, "slowest /metrics response, ms", answers(|run| run.metrics_answer.max_ms));
         if self.runs.iter().any(|run| run.control_answer.is_some()) {
             let longest = answers(|run| run.control_answer.map_or(0.0, |times| times.max_ms));
-            add(&mut table, "slowest status response, ms", longest);
+            add_spread_row(&mut table, "slowest status response, ms", longest);
         }
         table
     }
 
-    fn speeds(&self) -> Table {
+    fn speed_table(&self) -> Table {
         let mut table = table(&["servers per minute", "min", "median", "max"]);
         let further = self.staging.iter().map(|staging| (staging.mode, &staging.runs));
         for (mode, runs) in std::iter::once((self.setting.staging, &self.runs)).chain(further) {
-            add(&mut table, mode.label(), Spread::of(runs.iter().map(|run| run.per_minute)));
+            add_spread_row(&mut table, mode.label(), Spread::of(runs.iter().map(|run| run.per_minute)));
         }
         table
     }
 
-    fn comparison(&self) -> Table {
+    fn comparison_table(&self) -> Table {
         let mut table = table(&["median", "quartermaster", "other provisioner", "times better"]);
         for ratio in &self.ratios {
             let times = ratio.times_better.map_or_else(|| "–".to_owned(), |times| format!("{times:.1}"));
@@ -219,7 +217,7 @@ impl BenchReport {
     }
 
     /// Latencies of the run with the median speed.
-    fn latencies(&self) -> Table {
+    fn latency_table(&self) -> Table {
         let mut table = table(&["milliseconds", "count", "p50", "p95", "p99"]);
         let mut runs: Vec<&RunFigures> = self.runs.iter().collect();
         runs.sort_by(|a, b| a.per_minute.total_cmp(&b.per_minute));
@@ -254,7 +252,7 @@ pub(super) fn row(table: &mut Table, name: &str, values: &[String]) {
     table.add_row(std::iter::once(Cell::new(name)).chain(right));
 }
 
-fn add(table: &mut Table, name: &str, spread: Spread) {
+fn add_spread_row(table: &mut Table, name: &str, spread: Spread) {
     row(table, name, &[number(spread.min), number(spread.median), number(spread.max)]);
 }
 
@@ -285,9 +283,9 @@ mod tests {
 
     #[test]
     fn a_machine_is_read_from_what_the_kernel_says() {
-        assert_eq!(processor("processor\t: 0\nmodel name\t: Some CPU @ 2GHz\n"), "Some CPU @ 2GHz");
-        assert_eq!(processor(""), std::env::consts::ARCH);
-        assert_eq!(memory("MemTotal:       2048000 kB\nMemFree: 1 kB\n"), 2000);
+        assert_eq!(cpu_model("processor\t: 0\nmodel name\t: Some CPU @ 2GHz\n"), "Some CPU @ 2GHz");
+        assert_eq!(cpu_model(""), std::env::consts::ARCH);
+        assert_eq!(memory_mib("MemTotal:       2048000 kB\nMemFree: 1 kB\n"), 2000);
     }
 
     #[test]

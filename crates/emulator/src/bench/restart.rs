@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::figures::Consumption;
 use super::files::replace_in;
-use super::measure::{BenchRun, Children, GRACE};
+use super::measure::{BenchRun, Children, STOP_GRACE};
 use super::progress::FleetOutput;
 use crate::emulate::NetworkFiles;
 use crate::stage::{StageError, Usage};
@@ -30,7 +30,7 @@ pub(crate) struct RestartFigures {
 
 impl BenchRun<'_> {
     const fn restarts(&self) -> bool {
-        self.setting.restart && self.other.is_none()
+        self.setting.restart && self.other_provisioner.is_none()
     }
 
     /// Adds a setting that depends on a fact to the rules of `init`.
@@ -72,11 +72,11 @@ impl BenchRun<'_> {
     ) -> Result<RestartFigures, StageError> {
         self.view.say("restarting the instance");
         if let Some(running) = &mut children.provisioner {
-            running.stop(GRACE).await;
+            running.stop(STOP_GRACE).await;
         }
 
         let began = Instant::now();
-        let command = self.quartermaster(&network.config, &network.choria_config);
+        let command = self.quartermaster_command(&network.config, &network.choria_config);
         let provisioner = children.provisioner.insert(self.start("restarted", command, false)?);
         let mut status = Value::Null;
         while began.elapsed() < self.setting.timeout {

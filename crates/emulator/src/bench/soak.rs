@@ -9,24 +9,24 @@ use tokio::time::Instant;
 
 use super::BenchSetting;
 use super::files::set_key;
-use super::measure::{BenchRun, Children, GRACE};
+use super::measure::{BenchRun, Children, STOP_GRACE};
 use super::report::{MachineInfo, Versions, number, row};
 use crate::stage::{ProvisioningProgress, StageError, Usage};
 
-/// Interval between waves. A wave starts later if the previous one is not provisioned yet.
-const PACE: Duration = Duration::from_secs(10);
+/// A wave starts later if the previous one is not provisioned yet.
+const WAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Names repeat after this many waves. By then the provisioner has forgotten the first servers with these
 /// names.
-const WAVES: u64 = 12;
+const WAVES_PER_NAME_CYCLE: u64 = 12;
 /// How often the provisioner is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// Some servers disappear for a moment, reply twice, or run out of disk space once.
 const FAULTS: &str = "vanish:2s/inventory=0.03,duplicate=0.1,abort_configure:1=0.05";
-/// Allowed growth in the second half: memory (as a share and in KiB), descriptors and threads.
-const MEMORY_SHARE: f64 = 0.10;
-const MEMORY_KIB: f64 = 8.0 * 1024.0;
-const DESCRIPTORS: f64 = 16.0;
-const THREADS: f64 = 4.0;
+/// The limits apply to the second half of the run.
+const MAX_MEMORY_GROWTH_SHARE: f64 = 0.10;
+const MAX_MEMORY_GROWTH_KIB: f64 = 8.0 * 1024.0;
+const MAX_DESCRIPTOR_GROWTH: f64 = 16.0;
+const MAX_THREAD_GROWTH: f64 = 4.0;
 
 /// The median of a figure early and late in the run. The first quarter is left out, because growth at the
 /// start is not a leak.
@@ -50,7 +50,7 @@ impl Trend {
         Self { early: median(quarter, 2 * quarter), late: median(3 * quarter, samples.len()) }
     }
 
-    fn within(self, slack: f64) -> bool {
+    fn grew_at_most(self, slack: f64) -> bool {
         self.late <= self.early + slack
     }
 }
@@ -70,7 +70,7 @@ pub(super) struct Soak {
     /// The provisioner's open descriptors, including the pipes of helpers.
     pub(super) descriptors: Trend,
     pub(super) threads: Trend,
-    /// None of the three has grown.
+    /// Memory, descriptors and threads have all stayed within their limits.
     pub(super) flat: bool,
 }
 
@@ -94,7 +94,7 @@ impl Soak {
         )
     }
 
-    pub(super) const fn good(&self) -> bool {
+    pub(super) const fn is_good(&self) -> bool {
         self.flat && self.unfinished == 0
     }
 }
@@ -102,13 +102,13 @@ impl Soak {
 /// A phrase for each resource that has grown by more than is allowed.
 fn grown_resources(memory_kib: Trend, descriptors: Trend, threads: Trend) -> Vec<&'static str> {
     let mut grown = Vec::new();
-    if !memory_kib.within((memory_kib.early * MEMORY_SHARE).max(MEMORY_KIB)) {
+    if !memory_kib.grew_at_most((memory_kib.early * MAX_MEMORY_GROWTH_SHARE).max(MAX_MEMORY_GROWTH_KIB)) {
         grown.push("memory usage is growing");
     }
-    if !descriptors.within(DESCRIPTORS) {
+    if !descriptors.grew_at_most(MAX_DESCRIPTOR_GROWTH) {
         grown.push("the number of file descriptors is growing");
     }
-    if !threads.within(THREADS) {
+    if !threads.grew_at_most(MAX_THREAD_GROWTH) {
         grown.push("the number of threads is growing");
     }
     grown
@@ -138,7 +138,7 @@ impl BenchRun<'_> {
         versions: Versions,
         children: &mut Children,
     ) -> Result<Soak, StageError> {
-        let setup = self.stage(children).await?;
+        let setup = self.set_up_network(children).await?;
         let network = &setup.network;
         // Failed servers are retried quickly, so that a wave ends in time.
         set_key(&network.config, "retry", &serde_json::json!({"first": "1s", "cap": "5s"}))?;
@@ -148,8 +148,8 @@ impl BenchRun<'_> {
         let (mut waves, mut unfinished) = (0, 0);
         while begin.elapsed() < length {
             let started = Instant::now();
-            let name = format!("wave{}-{{}}.example.net", waves % WAVES);
-            let mut command = self.fleet(network, self.setting.servers, &name);
+            let name = format!("wave{}-{{}}.example.net", waves % WAVES_PER_NAME_CYCLE);
+            let mut command = self.fleet_command(network, self.setting.servers, &name);
             command.args([
                 "--until-done",
                 "--fault",
@@ -164,9 +164,9 @@ impl BenchRun<'_> {
             waves += 1;
             unfinished += u64::from(!ended);
             if let Some(mut fleet) = children.fleet.take() {
-                fleet.stop(GRACE).await;
+                fleet.stop(STOP_GRACE).await;
             }
-            while started.elapsed() < PACE && begin.elapsed() < length {
+            while started.elapsed() < WAVE_INTERVAL && begin.elapsed() < length {
                 tokio::time::sleep(SAMPLE_EVERY).await;
                 sample(children, &mut samples).await?;
             }
@@ -232,11 +232,11 @@ mod tests {
         let rising: Vec<f64> = (0..100).map(f64::from).collect();
         let course = Trend::of(&rising);
         assert_eq!(course, Trend { early: 37.0, late: 87.0 });
-        assert!(!course.within(49.0) && course.within(50.0));
+        assert!(!course.grew_at_most(49.0) && course.grew_at_most(50.0));
         // Growth only at the start doesn't count.
         let mut settled = vec![9.0; 100];
         settled.splice(0..20, (0..20).map(|_| 1.0));
-        assert!(Trend::of(&settled).within(0.0));
+        assert!(Trend::of(&settled).grew_at_most(0.0));
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn too_few_looks_are_no_growth() {
-        assert!(Trend::of(&[]).within(0.0));
-        assert!(Trend::of(&[3.0]).within(5.0));
+        assert!(Trend::of(&[]).grew_at_most(0.0));
+        assert!(Trend::of(&[3.0]).grew_at_most(5.0));
     }
 }

@@ -40,11 +40,10 @@ pub(super) const CONFIG_FILE: &str = "/etc/choria/server.cfg";
 const SSL_DIR: &str = "/etc/choria/ssl";
 const NOT_AUTHORIZED: &str = "You are not authorized to call this agent or action";
 /// After this time a real server's agent no longer replies, although the action continues.
-const AGENT_LIMIT: Duration = Duration::from_secs(20);
-/// The shortest time to a restart.
-const RESTART: Duration = Duration::from_secs(2);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// These actions lock the server for their sender for a while, which keeps other provisioners out.
-const LOCKED: [&str; 5] = ["configure", "gen25519", "gencsr", "jwt", "release_update"];
+const LOCKING_ACTIONS: [&str; 5] = ["configure", "gen25519", "gencsr", "jwt", "release_update"];
 const ACTIONS: [&str; 8] =
     ["configure", "gen25519", "gencsr", "jwt", "release_update", "reprovision", "restart", "shutdown"];
 
@@ -125,7 +124,7 @@ pub(super) fn call(
 fn is_denied_by_rego(server: &EmulatedServer) -> bool {
     let provider = server.disk.config.as_ref().and_then(|config| config.get("rpcauthprovider"));
     let uses_rego = provider.is_some_and(|name| name == "rego_policy");
-    server.memory.serving.is_some() && uses_rego && server.disk.has_closed_rego
+    server.memory.serving.is_some() && uses_rego && server.disk.rego_denies_all
 }
 
 /// Only knows the facts for admission. Any other is null, like one that a real server lacks.
@@ -141,15 +140,17 @@ fn get_fact(server: &EmulatedServer, data: &RawValue, now: WallClock) -> Outputs
 fn inventory(server: &EmulatedServer, now: WallClock) -> String {
     let mut agents = AGENTS;
     agents.sort_unstable();
-    let EmulatorSettings { seed, facts: own, .. } = &*server.settings;
-    let size = server.fault("inventory", |fault| match fault {
+    let EmulatorSettings { seed, facts: configured_facts, .. } = &*server.settings;
+    let size = server.find_fault("inventory", |fault| match fault {
         ServerFault::Facts(size) => Some(*size),
         _ => None,
     });
     let facts = match size {
         Some(size) => json!({"filler": "x".repeat(size)}).to_string(),
-        None if server.has("", &ServerFault::Facter) => facter_facts(*seed, server.identity.as_str(), own),
-        None => own.clone(),
+        None if server.has_fault("", &ServerFault::Facter) => {
+            facter_facts(*seed, server.identity.as_str(), configured_facts)
+        }
+        None => configured_facts.clone(),
     };
     format!(
         concat!(
@@ -173,9 +174,9 @@ fn provision(
     now: WallClock,
 ) -> Outputs {
     server.record.first_request.get_or_insert(now);
-    if LOCKED.contains(&action) && !server.lock(request, now) {
+    if LOCKING_ACTIONS.contains(&action) && !server.try_lock(request, now) {
         server.record.lock_refusals += 1;
-        server.note(FleetEvent::LockRefused);
+        server.record_event(FleetEvent::LockRefused);
         return Err(Refusal::failed("Could not obtain provisioning lock"));
     }
     if server.record.phase == ServerPhase::Restarting {
@@ -186,7 +187,7 @@ fn provision(
     if is_serving && action == "reprovision" && !allows_reprovision(server, &request.caller) {
         return Err(Refusal::failed(NOT_AUTHORIZED));
     }
-    if is_serving && action == "reprovision" && server.has(action, &ServerFault::IgnoresArguments) {
+    if is_serving && action == "reprovision" && server.has_fault(action, &ServerFault::IgnoresArguments) {
         return Ok(reprovision(server, now));
     }
     if is_serving && action != "reprovision" {
@@ -204,9 +205,10 @@ fn provision(
     })?;
     // `cht` is the secret in the server's provisioning.jwt, which a provisioner has to know.
     let token = &server.settings.network.claims.cht;
-    if server.has(action, &ServerFault::WrongToken) || (!token.is_empty() && arguments.token != *token) {
+    if server.has_fault(action, &ServerFault::WrongToken) || (!token.is_empty() && arguments.token != *token)
+    {
         server.record.token_refusals += 1;
-        server.note(FleetEvent::TokenRefused);
+        server.record_event(FleetEvent::TokenRefused);
         return Err(Refusal::failed("Incorrect provision token supplied"));
     }
     match action {
@@ -221,9 +223,9 @@ fn provision(
     }
 }
 
-/// Whatever its reply leaves open is taken to allow the call.
+/// A request that the policies neither allow nor deny is allowed.
 fn allows_reprovision(server: &EmulatedServer, caller: &str) -> bool {
-    let edited = server.fault("reprovision", |fault| match fault {
+    let edited = server.find_fault("reprovision", |fault| match fault {
         ServerFault::EditedPolicy { allows } => Some(*allows),
         _ => None,
     });
@@ -232,18 +234,22 @@ fn allows_reprovision(server: &EmulatedServer, caller: &str) -> bool {
     }
 
     edited
-        .or_else(|| ReprovisionAuthority::of(&files(server)).allows(&PolicyCaller::named(caller)))
+        .or_else(|| {
+            ReprovisionAuthority::of(&files_as_helper_reply(server)).allows(&PolicyCaller::named(caller))
+        })
         .unwrap_or(true)
 }
 
-/// Policies only apply in service. As for `reprovision`, whatever they leave open is allowed.
+/// Policies only apply in service. A request that they neither allow nor deny is allowed.
 fn allows_inventory(server: &EmulatedServer, caller: &str) -> bool {
     let has_policies = server.memory.serving.is_some() && server.settings.network.applies_policies;
-    !has_policies || action_policies_allow(&files(server), caller, "rpcutil", "inventory").unwrap_or(true)
+    !has_policies
+        || action_policies_allow(&files_as_helper_reply(server), caller, "rpcutil", "inventory")
+            .unwrap_or(true)
 }
 
 /// The configuration and the action policies on its disk.
-fn files(server: &EmulatedServer) -> HelperReply {
+fn files_as_helper_reply(server: &EmulatedServer) -> HelperReply {
     HelperReply {
         configuration: server.disk.config.clone().unwrap_or_default(),
         action_policies: server.disk.policies.clone(),
@@ -251,7 +257,7 @@ fn files(server: &EmulatedServer) -> HelperReply {
     }
 }
 
-/// Whether a request could have any effect.
+/// A request with unreadable arguments has no effect, so it is an authorization check.
 pub(super) fn has_readable_arguments(call: &RpcRequest) -> bool {
     Arguments::decode(&call.data).is_ok()
 }
@@ -301,22 +307,22 @@ fn restart(server: &mut EmulatedServer, splay: i64, now: WallClock) -> Outputs {
         let missing = format!("open {CONFIG_FILE}: no such file or directory");
         return refused(&format!("could not be parsed, restart cannot continue: {missing}"));
     }
-    if server.provisions() == Some(true) {
+    if server.provisioning_mode_setting() == Some(true) {
         return refused("enables provisioning, restart cannot continue");
     }
     let splay = if splay == 0 { 10 } else { u64::try_from(splay).unwrap_or(0).max(1) };
-    let delay = RESTART + Duration::from_secs(server.random.random_range(0..splay));
+    let delay = MIN_RESTART_DELAY + Duration::from_secs(server.random.random_range(0..splay));
     restart_after(server, delay, now);
     if let Some(first) = server.record.first_request {
         let took = between(first, now);
         server.record.attempt_ms = Some(whole_ms(took));
-        server.note(FleetEvent::Attempt(took));
+        server.record_event(FleetEvent::Attempt(took));
     }
     Ok(message(&format!("Restarting Choria Server after {}s", delay.as_secs())))
 }
 
 fn reprovision(server: &mut EmulatedServer, now: WallClock) -> String {
-    let delay = RESTART + Duration::from_secs(server.random.random_range(0..10));
+    let delay = MIN_RESTART_DELAY + Duration::from_secs(server.random.random_range(0..10));
     server.disk.config = None;
     server.record.resets += 1;
     restart_after(server, delay, now);
@@ -326,31 +332,31 @@ fn reprovision(server: &mut EmulatedServer, now: WallClock) -> String {
 /// Sends the shutdown event and schedules the restart.
 fn restart_after(server: &mut EmulatedServer, delay: Duration, now: WallClock) {
     server.announce(EventKind::Shutdown, None, now);
-    server.enter(ServerPhase::Restarting);
+    server.enter_phase(ServerPhase::Restarting);
 
     let delay = server.settings.restart_delay.unwrap_or(delay);
-    server.note(FleetEvent::RestartDelay(delay));
-    server.act(ServerAction::Wake(delay));
+    server.record_event(FleetEvent::RestartDelay(delay));
+    server.queue_action(ServerAction::Wake(delay));
 }
 
 fn release_update(server: &mut EmulatedServer, version: &str, now: WallClock) -> Outputs {
-    if server.has("release_update", &ServerFault::FailUpdate) {
+    if server.has_fault("release_update", &ServerFault::FailUpdate) {
         return Err(Refusal::failed(format!(
             "Update to version {version} failed, release rolled back: could not download release: 404 Not Found"
         )));
     }
-    let takes = server.fault("release_update", |fault| match fault {
-        ServerFault::SlowUpdate(takes) => Some(*takes),
+    let update_time = server.find_fault("release_update", |fault| match fault {
+        ServerFault::SlowUpdate(update_time) => Some(*update_time),
         _ => None,
     });
-    let takes = takes.unwrap_or_default();
+    let update_time = update_time.unwrap_or_default();
     server.announce(EventKind::Upgraded, Some(version), now);
     server.disk.version = Some(version.to_owned());
     server.record.updates += 1;
-    server.note(FleetEvent::Updated);
-    restart_after(server, takes + RESTART, now);
-    if takes < AGENT_LIMIT {
-        Ok(message(&format!("Restarting Choria Server after {}s", RESTART.as_secs())))
+    server.record_event(FleetEvent::Updated);
+    restart_after(server, update_time + MIN_RESTART_DELAY, now);
+    if update_time < AGENT_TIMEOUT {
+        Ok(message(&format!("Restarting Choria Server after {}s", MIN_RESTART_DELAY.as_secs())))
     } else {
         Err(Refusal::Silent)
     }
@@ -358,8 +364,8 @@ fn release_update(server: &mut EmulatedServer, version: &str, now: WallClock) ->
 
 fn shutdown(server: &mut EmulatedServer) -> String {
     let delay = Duration::from_secs(server.random.random_range(0..10));
-    server.enter(ServerPhase::Stopping);
-    server.act(ServerAction::Wake(server.settings.restart_delay.unwrap_or(delay)));
+    server.enter_phase(ServerPhase::Stopping);
+    server.queue_action(ServerAction::Wake(server.settings.restart_delay.unwrap_or(delay)));
     message(&format!("Shutting Choria Server down after {}s", delay.as_secs()))
 }
 
@@ -374,11 +380,11 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
     }
     let config = decode(text)
         .map_err(|error| Refusal::failed(format!("Could not decode configuration data: {error}")))?;
-    let is_full = |fault: &ServerFault| match fault {
+    let disk_full_times = |fault: &ServerFault| match fault {
         ServerFault::AbortConfigure(times) => Some(*times),
         _ => None,
     };
-    if server.occurs(is_full) {
+    if server.consume_fault(disk_full_times) {
         let text = format!("Could not write config: write {CONFIG_FILE}: no space left on device");
         return Err(Refusal::failed(text));
     }
@@ -386,17 +392,17 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         Refusal::failed(format!("TLS Setup Failed: could not decrypt private key: {error}"))
     })?;
     if let Some(Err(error)) = key.map(|key| match_certificate(&key, &arguments.certificate)) {
-        server.complain(format!("the private key does not match the certificate: {error}"));
+        server.record_complaint(format!("the private key does not match the certificate: {error}"));
     }
     if !arguments.server_jwt.is_empty() {
         if let Err(error) = check_token(server, &arguments.server_jwt, now) {
-            server.complain(format!("the server token is not valid: {error}"));
+            server.record_complaint(format!("the server token is not valid: {error}"));
         }
         server.disk.server_jwt = Some(arguments.server_jwt.clone());
     }
-    server.disk.config = Some(written_and_read(&config));
+    server.disk.config = Some(as_read_from_file(&config));
     // A configuration that can't work is accepted, but the server won't come back from its restart.
-    server.disk.defect = server.defect(arguments, now);
+    server.disk.defect = server.configuration_defect(arguments, now);
     server.record.expires = expiry(arguments);
     server.record.config_digest = Some(hex::encode(Sha256::digest(text.as_bytes())));
     for (policies, suffix, what) in [
@@ -418,13 +424,15 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
     }
     if !arguments.opa_policies.is_empty() {
         let mut lines = arguments.opa_policies.values().flatten().flat_map(|policy| policy.lines());
-        server.disk.has_closed_rego =
+        server.disk.rego_denies_all =
             !lines.any(|line| line.contains("allow") && line.trim() != "default allow := false");
     }
 
     // Only a server that fell back to provisioning mode may be configured again; other repetitions count as
     // duplicates.
-    server.note(FleetEvent::Configured(server.record.configures > server.record.returns()));
+    server.record_event(FleetEvent::Configured(
+        server.record.configures > server.record.returns_to_provisioning(),
+    ));
     server.record.configures += 1;
     server.announce(EventKind::Provisioned, None, now);
     Ok(message(&format!("Wrote {} lines to {CONFIG_FILE}", config.len() + 1)))
@@ -469,7 +477,7 @@ fn wrong_type(value: &Value, expected: &str) -> String {
 }
 
 /// The settings as a server reads them back from its configuration file, which has one `key=value` per line.
-fn written_and_read(config: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+fn as_read_from_file(config: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let lines: Vec<String> = config.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let file = lines.join("\n");
     let settings = file.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -513,13 +521,14 @@ fn check_token(server: &EmulatedServer, jwt: &str, now: WallClock) -> Result<(),
         None => parse_server(jwt),
     };
     let claims = claims.map_err(|error| causes(&error))?;
-    let own = server.disk.seed.map(|seed| ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key());
+    let server_key =
+        server.disk.seed.map(|seed| ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key());
     // In an issuer network, brokers only trust one key, the issuer. A token's `tcs` must lead back to it.
     let is_issuer =
         network.generation() == Generation::V2 && matches!(network.server_key, Some(VerifyKey::Ed25519(_)));
     if claims.identity != server.identity.as_str() {
         Err(format!("it was issued for {}", claims.identity))
-    } else if claims.standard.public_key != own.map(|key| hex::encode(key.to_bytes())) {
+    } else if claims.standard.public_key != server_key.map(|key| hex::encode(key.to_bytes())) {
         Err("it contains a different public key".to_owned())
     } else if claims.collectives.is_empty() {
         Err("it has no collective".to_owned())
@@ -542,6 +551,6 @@ mod tests {
         };
         let sent = pairs(&[("rack", "r1\nplugin.evil = injected"), ("#off", "x"), ("a=b", "c")]);
         let found = pairs(&[("rack", "r1"), ("plugin.evil", "injected"), ("a", "b=c")]);
-        assert_eq!(written_and_read(&sent), found);
+        assert_eq!(as_read_from_file(&sent), found);
     }
 }

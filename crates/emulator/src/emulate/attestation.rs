@@ -12,33 +12,33 @@ use serde_json::json;
 use ssh_key::private::Ed25519Keypair;
 use ssh_key::{HashAlg, LineEnding, PrivateKey};
 
-use super::network::seeded;
+use super::network::seeded_rng;
 use super::server::{EmulatedServer, after};
 
 impl EmulatedServer {
     /// Notes the key that the server has just made, and when its attestation will appear: the real script takes a
     /// moment. `key` is only called if the machine has attestation enabled.
     pub(super) fn schedule_attestation(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
-        self.disk.fresh =
+        self.disk.key_to_attest =
             self.settings.attestation.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
     }
 
     /// Adds the attestation and the invitation to `facts`, a JSON object.
     pub(super) fn with_admission_facts(&self, facts: &str, now: WallClock) -> String {
-        let signed = self.disk.fresh.as_deref().filter(|(_, at)| *at <= now);
+        let signed = self.disk.key_to_attest.as_deref().filter(|(_, at)| *at <= now);
         let attestation = signed.and_then(|(key, _)| self.attestation(key));
         let invitation = self
             .settings
             .invitation
             .as_ref()
             .map(|secret| format!("\"{INVITATION_FACT}\":{}", json!(secret)));
-        let own = facts
+        let other_facts = facts
             .trim()
             .strip_prefix('{')
             .and_then(|rest| rest.strip_suffix('}'))
-            .filter(|own| !own.trim().is_empty());
+            .filter(|other_facts| !other_facts.trim().is_empty());
         let members: Vec<_> =
-            [own, attestation.as_deref(), invitation.as_deref()].into_iter().flatten().collect();
+            [other_facts, attestation.as_deref(), invitation.as_deref()].into_iter().flatten().collect();
         format!("{{{}}}", members.join(","))
     }
 
@@ -49,7 +49,7 @@ impl EmulatedServer {
             return filter.matches(agents, identity);
         }
 
-        let signed = self.disk.fresh.as_deref().and_then(|(key, _)| self.sign(key));
+        let signed = self.disk.key_to_attest.as_deref().and_then(|(key, _)| self.sign(key));
         let Some((_, signature)) = signed else { return false };
         filter.fact.iter().all(|fact| fact.finds(&format!("{ATTESTATION_FACT}.signature"), &signature))
             && Filter { fact: Vec::new(), ..filter.clone() }.matches(agents, identity)
@@ -59,7 +59,7 @@ impl EmulatedServer {
     /// another seed consists of other machines. `web1` is the machine `web1.example.net` without its domain.
     fn sign(&self, key: &FreshKey) -> Option<(String, String)> {
         let domain = if self.identity.as_str().contains('.') { "" } else { ".example.net" };
-        let seed = seeded(self.settings.seed, &format!("host key of {}{domain}", self.identity)).random();
+        let seed = seeded_rng(self.settings.seed, &format!("host key of {}{domain}", self.identity)).random();
         let statement = format!("{} {}", key.as_str(), self.identity);
         let signature = PrivateKey::from(Ed25519Keypair::from_seed(&seed)).sign(
             NAMESPACE,

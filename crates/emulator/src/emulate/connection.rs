@@ -1,8 +1,7 @@
 //! Connects a fleet of emulated servers to the broker like real Choria servers. A server has other credentials in
 //! provisioning mode than afterwards.
 //!
-//! Rejected logins and unreachable brokers are retried forever. Only `HANDSHAKES` connections are opened at
-//! once, because with thousands, each would time out and start again.
+//! Rejected logins and unreachable brokers are retried forever.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -21,15 +20,15 @@ use tokio::sync::Semaphore;
 use super::fleet::EmulatorSettings;
 use super::record::{FleetEvent, Totals};
 
-/// Maximum number of concurrent handshakes. With thousands at once on a few cores, each would exceed its time
+/// With thousands of handshakes at once on a few cores, each would exceed its time
 /// limit and start again, forever.
-const HANDSHAKES: usize = 64;
+const MAX_HANDSHAKES: usize = 64;
 
 #[derive(Clone)]
 pub(super) enum BrokerCredentials {
     /// A server in provisioning mode: with its provisioning token and the user and password from that token.
     Provisioning,
-    /// A provisioned server of a network with tokens: with its own, and the broker's nonce signed by its key.
+    /// A provisioned server of a network with tokens: with its own token, and the broker's nonce signed by its key.
     Server { jwt: String, seed: [u8; 32] },
     /// A provisioned server of a network without tokens.
     None,
@@ -60,7 +59,7 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn new(settings: Arc<EmulatorSettings>, totals: Arc<Totals>) -> Self {
-        Self { settings, totals, handshakes: Arc::new(Semaphore::new(HANDSHAKES)) }
+        Self { settings, totals, handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)) }
     }
 
     /// Connects, with any number of attempts, and subscribes. Completes when the broker has processed the
@@ -104,7 +103,7 @@ impl Connector {
         let network = &self.settings.network;
         // Tests can ask that waiting servers use the brokers in their provisioning token, as real ones do.
         let brokers = brokers.unwrap_or_else(|| match credentials {
-            BrokerCredentials::Provisioning if network.is_dialled => network.brokers(),
+            BrokerCredentials::Provisioning if network.dials_token_brokers => network.brokers(),
             _ => self.settings.brokers.clone(),
         });
 
@@ -123,8 +122,9 @@ impl Connector {
             options = options.name(name);
         }
         if self.settings.tls {
-            options =
-                options.require_tls(true).tls_client_config(unverified().map_err(FleetConnectError::Tls)?);
+            options = options
+                .require_tls(true)
+                .tls_client_config(unverified_tls_config().map_err(FleetConnectError::Tls)?);
         }
         let totals = Arc::clone(&self.totals);
         let is_first = AtomicBool::new(true);
@@ -168,7 +168,7 @@ fn auth(credentials: &BrokerCredentials, settings: &EmulatorSettings, nonce: &[u
 }
 
 /// TLS like a Choria server in provisioning mode: encrypted, but every certificate is accepted.
-fn unverified() -> Result<ClientConfig, rustls::Error> {
+fn unverified_tls_config() -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     Ok(ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
@@ -177,21 +177,20 @@ fn unverified() -> Result<ClientConfig, rustls::Error> {
         .with_no_client_auth())
 }
 
-/// Environment variable with the file of the system's root certificates.
-const ROOTS_FILE: &str = "SSL_CERT_FILE";
-/// Environment variable with the directory of the system's root certificates.
-const ROOTS_DIR: &str = "SSL_CERT_DIR";
+const ROOTS_FILE_VARIABLE: &str = "SSL_CERT_FILE";
+const ROOTS_DIR_VARIABLE: &str = "SSL_CERT_DIR";
 
 /// Restarts this program in the same process, with the same arguments but without the system's root
 /// certificates. The NATS client would load them for every connection, although they aren't used here, and
 /// this takes much longer than a handshake. Only returns if nothing needs to be done or on failure.
 pub(super) fn restart_without_roots() -> io::Result<()> {
     let empty = "/dev/null";
-    if std::env::var_os(ROOTS_FILE).is_some_and(|file| file == empty) && std::env::var_os(ROOTS_DIR).is_none()
+    if std::env::var_os(ROOTS_FILE_VARIABLE).is_some_and(|file| file == empty)
+        && std::env::var_os(ROOTS_DIR_VARIABLE).is_none()
     {
         return Ok(());
     }
-    let mut again = Command::new(std::env::current_exe()?);
-    again.args(std::env::args_os().skip(1)).env(ROOTS_FILE, empty).env_remove(ROOTS_DIR);
-    Err(again.exec())
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1)).env(ROOTS_FILE_VARIABLE, empty).env_remove(ROOTS_DIR_VARIABLE);
+    Err(command.exec())
 }

@@ -9,7 +9,7 @@ use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde_json::{Map, Value, json};
 
-use super::network::seeded;
+use super::network::seeded_rng;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -35,10 +35,10 @@ const MOUNTS: [(&str, &str, &str, &str, u64); 13] = [
 const HOST_KEYS: [(&str, &str, u8, usize); 3] =
     [("ecdsa", "ecdsa-sha2-nistp256", 3, 104), ("ed25519", "ssh-ed25519", 4, 51), ("rsa", "ssh-rsa", 1, 407)];
 
-/// The facts of a server, with the fields of `own` added. They are the same for the same seed and name.
-pub(super) fn facter_facts(seed: u64, name: &str, own: &str) -> String {
-    let mut invent = FactInventor(seeded(seed, &format!("facts of {name}")));
-    let uptime = invent.below(3_600);
+/// The facts of a server, with the fields of `extra` added. They are the same for the same seed and name.
+pub(super) fn facter_facts(seed: u64, name: &str, extra: &str) -> String {
+    let mut invent = FactInventor(seeded_rng(seed, &format!("facts of {name}")));
+    let uptime = invent.random_below(3_600);
     let release = json!({"full": "9.6", "major": "9", "minor": "6"});
     let processor = "Example Server Processor 9000 with 64 cores";
 
@@ -88,11 +88,10 @@ pub(super) fn facter_facts(seed: u64, name: &str, own: &str) -> String {
         "timezone": "UTC",
         "virtual": "kvm",
     });
-    joined(facts, serde_json::from_str(own).unwrap_or_default()).to_string()
+    merged(facts, serde_json::from_str(extra).unwrap_or_default()).to_string()
 }
 
-/// The fields of both objects.
-fn joined(mut first: Value, second: Value) -> Value {
+fn merged(mut first: Value, second: Value) -> Value {
     if let (Some(members), Value::Object(more)) = (first.as_object_mut(), second) {
         members.extend(more);
     }
@@ -110,7 +109,7 @@ fn size_text(bytes: u64) -> String {
 struct FactInventor(Xoshiro256PlusPlus);
 
 impl FactInventor {
-    fn below(&mut self, limit: u64) -> u64 {
+    fn random_below(&mut self, limit: u64) -> u64 {
         self.0.random_range(0..limit.max(1))
     }
 
@@ -127,13 +126,13 @@ impl FactInventor {
     }
 
     fn load(&mut self) -> f64 {
-        self.below(200) as f64 / 100.0
+        self.random_below(200) as f64 / 100.0
     }
 
     /// `total` is Facter's name for the size, which differs between memory and file systems.
     fn usage(&mut self, nominal: u64, total: &str) -> Value {
-        let size = nominal - self.below(nominal / 50 / 4_096) * 4_096;
-        let used = self.below(size / 2 / 4_096) * 4_096;
+        let size = nominal - self.random_below(nominal / 50 / 4_096) * 4_096;
+        let used = self.random_below(size / 2 / 4_096) * 4_096;
         let capacity = used as f64 * 100.0 / size.max(1) as f64;
 
         json!({
@@ -149,7 +148,7 @@ impl FactInventor {
         for (path, device, filesystem, options, size) in MOUNTS {
             let options: Vec<_> = options.split(',').collect();
             let mount = json!({"device": device, "filesystem": filesystem, "options": options});
-            mounts.insert(path.to_owned(), joined(mount, self.usage(size, "size")));
+            mounts.insert(path.to_owned(), merged(mount, self.usage(size, "size")));
         }
         mounts
     }
@@ -168,16 +167,16 @@ impl FactInventor {
     }
 
     fn networking(&mut self, name: &str) -> Value {
-        let subnet = format!("10.{}.{}", self.below(256), self.below(256));
-        let address = format!("{subnet}.{}", 2 + self.below(250));
+        let subnet = format!("10.{}.{}", self.random_below(256), self.random_below(256));
+        let address = format!("{subnet}.{}", 2 + self.random_below(250));
         let address6 = format!("fe80::5054:ff:fe{}:{}", self.hex(1), self.hex(2));
         let mac = format!("52:54:00:{}:{}:{}", self.hex(1), self.hex(1), self.hex(1));
 
         let network = format!("{subnet}.0");
         let ipv4 = [address.as_str(), "255.255.255.0", &network];
         let ipv6 = [address6.as_str(), "ffff:ffff:ffff:ffff::", "fe80::", "link"];
-        let own = json!({"dhcp": format!("{subnet}.1"), "mac": mac, "mtu": 1_500});
-        let primary = joined(addresses(ipv4, ipv6), own);
+        let extra = json!({"dhcp": format!("{subnet}.1"), "mac": mac, "mtu": 1_500});
+        let primary = merged(addresses(ipv4, ipv6), extra);
         let link = json!({"duplex": "full", "operational_state": "up", "physical": true, "speed": 10_000});
 
         let local4 = ["127.0.0.1", "255.0.0.0", "127.0.0.0"];
@@ -186,13 +185,13 @@ impl FactInventor {
 
         let (hostname, domain) = name.split_once('.').unwrap_or((name, ""));
         let interfaces = json!({
-            "eth0": joined(joined(primary.clone(), bindings(ipv4, ipv6)), link),
-            "lo": joined(joined(addresses(local4, local6), bindings(local4, local6)), local),
+            "eth0": merged(merged(primary.clone(), bindings(ipv4, ipv6)), link),
+            "lo": merged(merged(addresses(local4, local6), bindings(local4, local6)), local),
         });
         let names = json!({
             "domain": domain, "fqdn": name, "hostname": hostname, "interfaces": interfaces, "primary": "eth0",
         });
-        joined(primary, names)
+        merged(primary, names)
     }
 
     fn host_keys(&mut self) -> Map<String, Value> {

@@ -13,7 +13,7 @@ use quartermaster_common::suggest::{hint, near};
 use quartermaster_proto::choria::identity::Identity;
 use rand::RngExt as _;
 
-use super::network::seeded;
+use super::network::seeded_rng;
 use super::reply::Malformation;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -190,8 +190,7 @@ const ACTIONS: &[&str] = &[
     "restart",
     "reprovision",
 ];
-/// The longest accepted duration.
-const LONGEST: Duration = Duration::from_hours(24 * 366);
+const MAX_DURATION: Duration = Duration::from_hours(24 * 366);
 
 impl FaultKind {
     /// The valid arguments, in words.
@@ -207,7 +206,7 @@ impl FaultKind {
     }
 
     /// The fault with this argument. `Ok(None)`: each server draws its own malformation.
-    fn with(&self, argument: Option<&str>) -> Result<Option<ServerFault>, String> {
+    fn parse_argument(&self, argument: Option<&str>) -> Result<Option<ServerFault>, String> {
         let fault = match (&self.argument, argument) {
             (Argument::None(fault), None) => Some(fault.clone()),
             (Argument::None(_), Some(_)) => None,
@@ -273,7 +272,7 @@ impl FaultPlan {
     pub(super) fn draw(&self, seed: u64, identity: &str) -> Vec<DrawnFault> {
         let mut faults = Vec::new();
         for (position, entry) in self.entries.iter().enumerate() {
-            let mut random = seeded(seed, &format!("fault {position} {identity}"));
+            let mut random = seeded_rng(seed, &format!("fault {position} {identity}"));
             let chosen = match &entry.targets {
                 FaultTargets::Share(share) => random.random_bool(*share),
                 FaultTargets::Named(names) => names.iter().any(|name| name == identity),
@@ -303,7 +302,7 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let (what, action) = what.split_once('/').map_or((what, None), |(what, action)| (what, Some(action)));
     let (name, argument) = what.split_once(':').map_or((what, None), |(name, text)| (name, Some(text)));
     let (per_action, fault) = if let Some(kind) = FAULTS.iter().find(|kind| kind.name == name) {
-        (kind.per_action, kind.with(argument)?)
+        (kind.per_action, kind.parse_argument(argument)?)
     } else {
         // A malformation doesn't need the prefix `malformed:`.
         let malformation = parse_malformation(name)?;
@@ -364,7 +363,7 @@ fn bad_argument(fault: &str, argument: Option<&str>, expected: &str) -> String {
 }
 
 fn parse_duration(text: &str) -> Option<Duration> {
-    parse_cfg_duration(text).ok().filter(|duration| *duration <= LONGEST)
+    parse_cfg_duration(text).ok().filter(|duration| *duration <= MAX_DURATION)
 }
 
 /// Parses a clock offset in whole seconds; negative is behind.

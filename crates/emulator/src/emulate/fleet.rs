@@ -1,6 +1,6 @@
 //! Starts a fleet of emulated servers and controls it.
 //!
-//! The servers are dealt out to *groups*, each with one broker connection and one task. A server stays in its
+//! The servers are distributed over *groups*, each with one broker connection and one task. A server stays in its
 //! group, and only that task starts it, cuts its power or resets it. So the methods for these only queue a
 //! command, and return before it has taken effect.
 
@@ -23,8 +23,8 @@ use super::network::{KeyPool, Network};
 use super::record::{EmulatedHistory, FleetStats, FleetTimes, ReceivedReprovision, ServerPhase, Totals};
 use super::server::EmulatedServer;
 
-/// Maximum number of queued commands per connection.
-const COMMANDS: usize = 1024;
+/// Per connection.
+const MAX_QUEUED_COMMANDS: usize = 1024;
 
 /// The settings of a fleet. Start with [`EmulatorSettings::new`] and change what you need.
 #[derive(Debug, Clone)]
@@ -145,23 +145,23 @@ impl Fleet {
         let totals = Arc::new(Totals::new(settings.servers));
         let connector = Connector::new(Arc::clone(&settings), Arc::clone(&totals));
         let connections = settings.connections.clamp(1, settings.servers.max(1));
-        let mut shares: Vec<Vec<EmulatedServer>> = (0..connections).map(|_| Vec::new()).collect();
+        let mut servers_by_group: Vec<Vec<EmulatedServer>> = (0..connections).map(|_| Vec::new()).collect();
         for (number, identity) in identities.into_iter().enumerate() {
-            if let Some(share) = shares.get_mut(number % connections) {
-                share.push(EmulatedServer::new(identity, Arc::clone(&settings)));
+            if let Some(group_servers) = servers_by_group.get_mut(number % connections) {
+                group_servers.push(EmulatedServer::new(identity, Arc::clone(&settings)));
             }
         }
-        let own_connection = connections == settings.servers;
+        let is_single_server = connections == settings.servers;
         let together = settings.together.then(|| Arc::new(Barrier::new(connections)));
         let count = u32::try_from(connections).unwrap_or(u32::MAX);
         let (mut groups, mut tasks) = (Vec::with_capacity(connections), JoinSet::new());
-        for (number, servers) in (0..count).zip(shares) {
-            let (sender, commands) = mpsc::channel(COMMANDS);
+        for (number, servers) in (0..count).zip(servers_by_group) {
+            let (sender, commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
             let group = Arc::new(Group::new(servers, sender));
             groups.push(Arc::clone(&group));
             // With one connection per server, the ramp spreads the connections; otherwise it spreads the
             // starts on the connection.
-            let (delay, ramp) = if own_connection {
+            let (delay, ramp) = if is_single_server {
                 (settings.ramp * number / count, Duration::ZERO)
             } else {
                 (Duration::ZERO, settings.ramp)
@@ -171,8 +171,8 @@ impl Fleet {
                 totals: Arc::clone(&totals),
                 connector: connector.clone(),
                 // A connection with all servers needs only one subscription for their names.
-                wildcard: connections == 1 && !own_connection,
-                own_connection,
+                uses_wildcard: connections == 1 && !is_single_server,
+                is_single_server,
                 delay,
                 ramp: (!settings.powered_off).then_some(ramp),
                 together: together.clone(),
@@ -192,19 +192,19 @@ impl Fleet {
     }
 
     pub fn server(&self, identity: &str) -> Option<ServerReport> {
-        self.groups.iter().find_map(|group| group.one(identity, ServerReport::of))
+        self.groups.iter().find_map(|group| group.with_server(identity, ServerReport::of))
     }
 
     /// The reprovision requests that a server has received, oldest first.
     pub fn reprovisions(&self, identity: &str) -> Vec<ReceivedReprovision> {
         let read = |server: &EmulatedServer| server.reprovisions.clone();
-        self.groups.iter().find_map(|group| group.one(identity, read)).unwrap_or_default()
+        self.groups.iter().find_map(|group| group.with_server(identity, read)).unwrap_or_default()
     }
 
     /// The action policy that a server has in this file, such as `rpcutil.policy`.
     pub fn policy(&self, identity: &str, file: &str) -> Option<String> {
         let read = |server: &EmulatedServer| server.disk.policies.get(file).cloned();
-        self.groups.iter().find_map(|group| group.one(identity, read))?
+        self.groups.iter().find_map(|group| group.with_server(identity, read))?
     }
 
     /// Cuts a server's power and restores it after `down`, or never if `None`. Returns false if there is no
@@ -230,10 +230,10 @@ impl Fleet {
     }
 
     /// The name and the last error of a server that has vanished.
-    pub(super) fn defect(&self) -> Option<String> {
+    pub(super) fn first_defect(&self) -> Option<String> {
         let mut found = None;
         for group in &self.groups {
-            group.each(|server| {
+            group.for_each_server(|server| {
                 let EmulatedHistory { phase, last_error, .. } = server.record();
                 if found.is_none() && *phase == ServerPhase::Vanished {
                     found = last_error.as_ref().map(|error| format!("{}: {error}", server.identity()));
@@ -246,7 +246,7 @@ impl Fleet {
     pub fn report(&self) -> FleetReport {
         let mut servers = BTreeMap::new();
         for group in &self.groups {
-            group.each(|server| {
+            group.for_each_server(|server| {
                 servers.insert(server.identity().to_string(), ServerReport::of(server));
             });
         }
@@ -262,7 +262,7 @@ impl Fleet {
     /// faults. They keep their configuration and their connections.
     pub fn alter(&self, change: impl Fn(&mut EmulatorSettings)) {
         for group in &self.groups {
-            group.each_mut(|server| server.alter(&change));
+            group.for_each_server_mut(|server| server.alter(&change));
         }
     }
 
@@ -311,13 +311,13 @@ impl Fleet {
         self.wait_until(limit, |stats| stats.provisioned == stats.servers).await
     }
 
-    /// Up to `most` servers that are not provisioned, each with phase and last error.
-    pub fn unfinished(&self, most: usize) -> Vec<String> {
+    /// Up to `limit` servers that are not provisioned, each with phase and last error.
+    pub fn unfinished(&self, limit: usize) -> Vec<String> {
         let mut found = Vec::new();
         for group in &self.groups {
-            group.each(|server| {
+            group.for_each_server(|server| {
                 let record = server.record();
-                if record.phase != ServerPhase::Provisioned && found.len() < most {
+                if record.phase != ServerPhase::Provisioned && found.len() < limit {
                     let error = record.last_error.as_deref().unwrap_or("no error");
                     found.push(format!("{}: {:?}, {error}", server.identity(), record.phase));
                 }

@@ -5,7 +5,8 @@
 //! at once.
 //!
 //! In provisioning mode, a server's subjects begin with `COLLECTIVE`, and `index` finds it by its original
-//! name. In normal mode, it has the collectives and the name from its configuration, and `serving` finds it.
+//! name. In normal mode, it has the collectives and the name from its configuration, and
+//! `position_by_serving_name` finds it.
 //! Broadcasts have a subject for each agent.
 //!
 //! Servers that dial the brokers in their configuration share one further connection for each list of brokers.
@@ -31,14 +32,14 @@ use super::record::{FleetEvent, Totals};
 use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, Serving};
 
 /// Number of servers handled before the task yields and releases the lock.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// No further request is read while this many broadcasts are being delivered.
 const MAX_BROADCASTS: usize = 8;
 
 /// The position of a connection in [`GroupConnection::clients`].
 type ClientIndex = usize;
 /// The connection to the fleet's own brokers, or the only one of a single server.
-const FIRST: ClientIndex = 0;
+const FLEET_CLIENT: ClientIndex = 0;
 
 pub(super) struct Group {
     servers: Mutex<Vec<EmulatedServer>>,
@@ -70,16 +71,19 @@ impl Group {
         self.index.get(identity).is_some_and(|position| self.commands.try_send((*position, command)).is_ok())
     }
 
-    pub(super) fn each(&self, visit: impl FnMut(&EmulatedServer)) {
+    pub(super) fn for_each_server(&self, visit: impl FnMut(&EmulatedServer)) {
         self.servers.lock().iter().for_each(visit);
     }
 
-    pub(super) fn each_mut(&self, visit: impl FnMut(&mut EmulatedServer)) {
+    pub(super) fn for_each_server_mut(&self, visit: impl FnMut(&mut EmulatedServer)) {
         self.servers.lock().iter_mut().for_each(visit);
     }
 
-    /// Calls `visit` with the named server, if it is in this group.
-    pub(super) fn one<T>(&self, identity: &str, visit: impl FnOnce(&EmulatedServer) -> T) -> Option<T> {
+    pub(super) fn with_server<T>(
+        &self,
+        identity: &str,
+        visit: impl FnOnce(&EmulatedServer) -> T,
+    ) -> Option<T> {
         let position = *self.index.get(identity)?;
         self.servers.lock().get(position).map(visit)
     }
@@ -90,9 +94,9 @@ pub(super) struct GroupTask {
     pub(super) totals: Arc<Totals>,
     pub(super) connector: Connector,
     /// One subscription receives the requests of all servers, for a fleet on a single connection.
-    pub(super) wildcard: bool,
+    pub(super) uses_wildcard: bool,
     /// The connection belongs to a single server and closes when it stops.
-    pub(super) own_connection: bool,
+    pub(super) is_single_server: bool,
     /// Delay before the first server of this group starts.
     pub(super) delay: Duration,
     /// Spreads the start of the servers over this time. `None` starts servers only on command.
@@ -103,7 +107,7 @@ pub(super) struct GroupTask {
 }
 
 /// What a timer does: publish a delayed message, or start or wake the server at this position.
-enum Due {
+enum TimerAction {
     Publish(ClientIndex, String, Vec<u8>),
     Start(usize),
     Wake(usize),
@@ -121,19 +125,18 @@ struct Broadcast {
 #[derive(Default)]
 struct GroupConnection {
     clients: Vec<Client>,
-    /// The further connections, by their brokers.
-    dialled: HashMap<Vec<String>, ClientIndex>,
-    /// The connections of the servers that are not on the first, by position.
-    placed: HashMap<usize, ClientIndex>,
+    /// The connections to brokers other than the fleet's own.
+    clients_by_brokers: HashMap<Vec<String>, ClientIndex>,
+    /// Only has the servers that don't use `FLEET_CLIENT`.
+    client_by_position: HashMap<usize, ClientIndex>,
     inbox: SelectAll<Zip<Repeat<ClientIndex>, Subscriber>>,
     /// They take turns, because the servers of a real network don't wait for those of another.
     broadcasts: VecDeque<Broadcast>,
     /// The subjects that provisioned servers have added to a shared connection.
-    joined: HashSet<(ClientIndex, String)>,
-    /// Positions by the names that servers have in normal mode.
-    serving: HashMap<String, usize>,
+    subscribed_subjects: HashSet<(ClientIndex, String)>,
+    position_by_serving_name: HashMap<String, usize>,
     /// By time and a number that keeps the order.
-    timers: BTreeMap<(Instant, u64), Due>,
+    timers: BTreeMap<(Instant, u64), TimerAction>,
     next_timer: u64,
 }
 
@@ -157,7 +160,7 @@ impl GroupTask {
             let can_read = !session.inbox.is_empty() && session.broadcasts.len() < MAX_BROADCASTS;
             tokio::select! {
                 Some((client, message)) = session.inbox.next(), if can_read => {
-                    self.arrived(&mut session, client, message).await?;
+                    self.handle_message(&mut session, client, message).await?;
                 }
                 () = tokio::task::yield_now(), if !session.broadcasts.is_empty() => {
                     if let Some(broadcast) = session.broadcasts.pop_front() {
@@ -165,7 +168,7 @@ impl GroupTask {
                     }
                 }
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.fire(&mut session).await?;
+                    self.fire_timers(&mut session).await?;
                 }
                 Some((position, command)) = self.commands.recv() => {
                     let run = |server: &mut EmulatedServer| match command {
@@ -202,7 +205,7 @@ impl GroupTask {
         let (client, subscribers) = self.connector.connect(name, credentials, brokers, subjects).await?;
         session.clients.push(client);
         for subscriber in subscribers {
-            session.listen(FIRST, subscriber);
+            session.listen(FLEET_CLIENT, subscriber);
         }
         Ok(())
     }
@@ -212,12 +215,12 @@ impl GroupTask {
     async fn connect(&self, session: &mut GroupConnection) -> Result<(), FleetConnectError> {
         let mut subjects: Vec<String> =
             AGENTS.iter().map(|agent| subject::broadcast(COLLECTIVE, agent)).collect();
-        if self.wildcard {
+        if self.uses_wildcard {
             subjects.push(format!("{COLLECTIVE}.node.>"));
         } else {
             subjects.extend(self.group.index.keys().map(|name| format!("{COLLECTIVE}.node.{name}")));
         }
-        let name = self.group.index.keys().next().filter(|_| self.own_connection).cloned();
+        let name = self.group.index.keys().next().filter(|_| self.is_single_server).cloned();
         self.reconnect(session, name, BrokerCredentials::Provisioning, None, subjects).await
     }
 
@@ -228,28 +231,28 @@ impl GroupTask {
         position: usize,
         serving: Serving,
     ) -> Result<(), FleetConnectError> {
-        let brokers = self.group.servers.lock().get(position).and_then(EmulatedServer::own_brokers);
+        let brokers = self.group.servers.lock().get(position).and_then(EmulatedServer::brokers_to_dial);
         let credentials = serving
             .credentials
             .map_or(BrokerCredentials::None, |(jwt, seed)| BrokerCredentials::Server { jwt, seed });
-        let node = if self.wildcard { ">" } else { &serving.identity };
+        let node = if self.uses_wildcard { ">" } else { &serving.identity };
         let mut subjects = Vec::new();
         for collective in &serving.collectives {
             subjects.extend(AGENTS.map(|agent| subject::broadcast(collective, agent)));
             subjects.push(format!("{collective}.node.{node}"));
         }
-        if self.own_connection {
+        if self.is_single_server {
             return self.reconnect(session, Some(serving.identity), credentials, brokers, subjects).await;
         }
 
         if let Some(brokers) = brokers {
             let index = self.dial(session, brokers).await?;
-            session.placed.insert(position, index);
+            session.client_by_position.insert(position, index);
         }
         let index = session.client_of(position);
         for subject in subjects {
             if let Some(client) = session.clients.get(index)
-                && session.joined.insert((index, subject.clone()))
+                && session.subscribed_subjects.insert((index, subject.clone()))
             {
                 let subscriber = client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?;
                 session.listen(index, subscriber);
@@ -264,7 +267,7 @@ impl GroupTask {
         session: &mut GroupConnection,
         brokers: Vec<String>,
     ) -> Result<ClientIndex, FleetConnectError> {
-        if let Some(&index) = session.dialled.get(&brokers) {
+        if let Some(&index) = session.clients_by_brokers.get(&brokers) {
             return Ok(index);
         }
 
@@ -272,7 +275,7 @@ impl GroupTask {
             self.connector.connect(None, BrokerCredentials::None, Some(brokers.clone()), Vec::new()).await?;
         let index = session.clients.len();
         session.clients.push(client);
-        session.dialled.insert(brokers, index);
+        session.clients_by_brokers.insert(brokers, index);
         Ok(index)
     }
 
@@ -285,14 +288,14 @@ impl GroupTask {
             if wait.is_zero() {
                 self.run_server(session, position, |server| server.start(clock::now())).await?;
             } else {
-                session.schedule(begin + wait, Due::Start(position));
+                session.schedule(begin + wait, TimerAction::Start(position));
             }
             yield_after_batch(position).await;
         }
         Ok(())
     }
 
-    async fn arrived(
+    async fn handle_message(
         &self,
         session: &mut GroupConnection,
         client: ClientIndex,
@@ -303,7 +306,8 @@ impl GroupTask {
             return Ok(());
         };
         if let Some((collective, identity)) = message.subject.as_str().split_once(".node.") {
-            let index = if collective == COLLECTIVE { &self.group.index } else { &session.serving };
+            let index =
+                if collective == COLLECTIVE { &self.group.index } else { &session.position_by_serving_name };
             // The wildcard also receives requests for other fleets on this broker.
             let Some(&position) = index.get(identity) else { return Ok(()) };
             return self.deliver(session, client, position, &open).await;
@@ -311,14 +315,14 @@ impl GroupTask {
         self.deliver_batch(session, Broadcast { client, request: open, next: 0 }).await
     }
 
-    /// A broadcast goes to all servers, and each checks whether it is meant.
+    /// A broadcast goes to all servers, and each checks whether the filter matches it.
     async fn deliver_batch(
         &self,
         session: &mut GroupConnection,
         broadcast: Broadcast,
     ) -> Result<(), FleetConnectError> {
         let servers = self.group.index.len();
-        let end = servers.min(broadcast.next + BATCH);
+        let end = servers.min(broadcast.next + BATCH_SIZE);
         for position in broadcast.next..end {
             self.deliver(session, broadcast.client, position, &broadcast.request).await?;
         }
@@ -342,17 +346,17 @@ impl GroupTask {
         self.run_server(session, position, |server| server.receive(open, clock::now())).await
     }
 
-    async fn fire(&self, session: &mut GroupConnection) -> Result<(), FleetConnectError> {
+    async fn fire_timers(&self, session: &mut GroupConnection) -> Result<(), FleetConnectError> {
         let now = Instant::now();
         while let Some(entry) = session.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
-                Due::Publish(client, subject, payload) => {
+                TimerAction::Publish(client, subject, payload) => {
                     self.publish(session, client, subject, payload).await;
                 }
-                Due::Start(position) => {
+                TimerAction::Start(position) => {
                     self.run_server(session, position, |server| server.start(clock::now())).await?;
                 }
-                Due::Wake(position) => {
+                TimerAction::Wake(position) => {
                     self.run_server(session, position, |server| server.wake(clock::now())).await?;
                 }
             }
@@ -378,14 +382,16 @@ impl GroupTask {
                     self.publish(session, session.client_of(position), subject, payload).await;
                 }
                 ServerAction::Publish { subject, payload, delay } => {
-                    let publish = Due::Publish(session.client_of(position), subject, payload);
+                    let publish = TimerAction::Publish(session.client_of(position), subject, payload);
                     session.schedule(Instant::now() + delay, publish);
                 }
-                ServerAction::Wake(delay) => session.schedule(Instant::now() + delay, Due::Wake(position)),
+                ServerAction::Wake(delay) => {
+                    session.schedule(Instant::now() + delay, TimerAction::Wake(position));
+                }
                 // On a shared connection the other servers stay connected. A stopped server ignores all
                 // requests.
-                ServerAction::Leave | ServerAction::ComeBack if !self.own_connection => {
-                    session.placed.remove(&position);
+                ServerAction::Leave | ServerAction::ComeBack if !self.is_single_server => {
+                    session.client_by_position.remove(&position);
                 }
                 ServerAction::Leave => {
                     // Send what was just published first.
@@ -397,7 +403,7 @@ impl GroupTask {
                 // The server has started in provisioning mode again.
                 ServerAction::ComeBack => self.connect(session).await?,
                 ServerAction::Serve(serving) => {
-                    session.serving.insert(serving.identity.clone(), position);
+                    session.position_by_serving_name.insert(serving.identity.clone(), position);
                     self.serve(session, position, serving).await?;
                 }
             }
@@ -422,21 +428,21 @@ impl GroupTask {
 
 impl GroupConnection {
     fn client_of(&self, position: usize) -> ClientIndex {
-        self.placed.get(&position).copied().unwrap_or(FIRST)
+        self.client_by_position.get(&position).copied().unwrap_or(FLEET_CLIENT)
     }
 
     fn listen(&mut self, client: ClientIndex, subscriber: Subscriber) {
         self.inbox.push(repeat(client).zip(subscriber));
     }
 
-    fn schedule(&mut self, at: Instant, due: Due) {
+    fn schedule(&mut self, at: Instant, due: TimerAction) {
         self.next_timer += 1;
         self.timers.insert((at, self.next_timer), due);
     }
 }
 
 async fn yield_after_batch(position: usize) {
-    if position % BATCH == BATCH - 1 {
+    if position % BATCH_SIZE == BATCH_SIZE - 1 {
         tokio::task::yield_now().await;
     }
 }

@@ -23,10 +23,10 @@ impl EmulatedServer {
     /// started before.
     pub fn start(&mut self, now: WallClock) -> Vec<ServerAction> {
         if self.record.phase == ServerPhase::Down {
-            let now = self.own_time(now);
-            self.enter(ServerPhase::Provisioning);
-            if let Some(time) =
-                self.fault("", |fault| if let ServerFault::Lock(time) = fault { Some(*time) } else { None })
+            let now = self.skewed_time(now);
+            self.enter_phase(ServerPhase::Provisioning);
+            if let Some(time) = self
+                .find_fault("", |fault| if let ServerFault::Lock(time) = fault { Some(*time) } else { None })
             {
                 // The server acts as if another provisioner had already reserved it.
                 let other_provisioner = "stranger.example.net.choria=stranger".to_owned();
@@ -40,15 +40,15 @@ impl EmulatedServer {
 
     /// Called when the delay of an [`ServerAction::Wake`] has passed.
     pub fn wake(&mut self, now: WallClock) -> Vec<ServerAction> {
-        let now = self.own_time(now);
+        let now = self.skewed_time(now);
         match self.record.phase {
             ServerPhase::Restarting => self.restart(now),
             ServerPhase::Stopping => {
-                self.enter(ServerPhase::Stopped);
-                self.act(ServerAction::Leave);
+                self.enter_phase(ServerPhase::Stopped);
+                self.queue_action(ServerAction::Leave);
             }
             // This may be the delay of an [`ServerAction::Wake`] from before the power cut.
-            ServerPhase::Off if self.powered_at.is_some_and(|at| at <= now) => self.boot(false, now),
+            ServerPhase::Off if self.power_returns_at.is_some_and(|at| at <= now) => self.boot(false, now),
             _ => {}
         }
         std::mem::take(&mut self.actions)
@@ -61,7 +61,7 @@ impl EmulatedServer {
         match self.record.phase {
             ServerPhase::Down | ServerPhase::Vanished | ServerPhase::Stopped => {}
             ServerPhase::Off if down.is_some() => {}
-            _ => self.vanish(down, self.own_time(now)),
+            _ => self.vanish(down, self.skewed_time(now)),
         }
         std::mem::take(&mut self.actions)
     }
@@ -69,7 +69,7 @@ impl EmulatedServer {
     /// Ends a power cut early. Has no effect on a machine that has power, or is gone.
     pub fn restore_power(&mut self, now: WallClock) -> Vec<ServerAction> {
         if self.record.phase == ServerPhase::Off {
-            self.boot(false, self.own_time(now));
+            self.boot(false, self.skewed_time(now));
         }
         std::mem::take(&mut self.actions)
     }
@@ -80,7 +80,7 @@ impl EmulatedServer {
         if self.disk.config.take().is_some() {
             self.record.resets += 1;
             self.memory = ServerMemory::default();
-            self.boot(false, self.own_time(now));
+            self.boot(false, self.skewed_time(now));
         }
         std::mem::take(&mut self.actions)
     }
@@ -90,66 +90,69 @@ impl EmulatedServer {
     pub(super) fn apply_vanish_fault(&mut self, action: &str, now: WallClock) -> bool {
         let mut affecting =
             self.faults.iter_mut().filter(|drawn| drawn.action.is_none_or(|only| only == action));
-        let back = affecting.find_map(|drawn| match drawn.fault {
-            ServerFault::Vanish(back) if back.is_none() || drawn.occurred == 0 => {
+        let down_time = affecting.find_map(|drawn| match drawn.fault {
+            ServerFault::Vanish(down_time) if down_time.is_none() || drawn.occurred == 0 => {
                 drawn.occurred += 1;
-                Some(back)
+                Some(down_time)
             }
             _ => None,
         });
-        if let Some(back) = back {
-            self.vanish(back, now);
+        if let Some(down_time) = down_time {
+            self.vanish(down_time, now);
         }
-        back.is_some()
+        down_time.is_some()
     }
 
-    /// Takes the machine off the network for the time `back`, or for good if that is `None`.
-    fn vanish(&mut self, back: Option<Duration>, now: WallClock) {
+    /// Takes the machine off the network for the time `down_time`, or for good if that is `None`.
+    fn vanish(&mut self, down_time: Option<Duration>, now: WallClock) {
         self.memory = ServerMemory::default();
-        self.powered_at = back.map(|down| after(now, down));
-        if let Some(down) = back {
+        self.power_returns_at = down_time.map(|down| after(now, down));
+        if let Some(down) = down_time {
             self.record.power_cuts += 1;
-            self.enter(ServerPhase::Off);
-            self.note(FleetEvent::PowerCut);
-            self.act(ServerAction::Wake(down));
+            self.enter_phase(ServerPhase::Off);
+            self.record_event(FleetEvent::PowerCut);
+            self.queue_action(ServerAction::Wake(down));
         } else {
-            self.enter(ServerPhase::Vanished);
+            self.enter_phase(ServerPhase::Vanished);
         }
-        self.act(ServerAction::Leave);
+        self.queue_action(ServerAction::Leave);
     }
 
     fn restart(&mut self, now: WallClock) {
         if self.memory.serving.is_some() {
-            self.out_since = Some(now);
+            self.out_of_service_since = Some(now);
         }
         self.memory = ServerMemory::default();
         self.record.restarts += 1;
-        self.note(FleetEvent::Restarted);
-        if self.has("", &ServerFault::NoReturn) {
+        self.record_event(FleetEvent::Restarted);
+        if self.has_fault("", &ServerFault::NoReturn) {
             self.vanish(None, now);
         } else {
-            let relapses = self
-                .occurs(|fault| if let ServerFault::Relapse(times) = fault { Some(*times) } else { None });
+            let relapses =
+                self.consume_fault(
+                    |fault| if let ServerFault::Relapse(times) = fault { Some(*times) } else { None },
+                );
             self.boot(relapses, now);
         }
     }
 
     /// Starts the new process with what is on the disk. With `relapses`, it ignores its configuration.
     fn boot(&mut self, relapses: bool, now: WallClock) {
-        self.powered_at = None;
+        self.power_returns_at = None;
         if let Some(serving) = self.serving().filter(|_| !relapses) {
             // A server that can't connect with its configuration is never heard of again.
-            let dead = self.has_dead_brokers().then(|| "none of the configured brokers exists".to_owned());
-            if let Some(error) = dead.or_else(|| self.disk.defect.clone()) {
+            let dead_brokers_error =
+                self.has_dead_brokers().then(|| "none of the configured brokers exists".to_owned());
+            if let Some(error) = dead_brokers_error.or_else(|| self.disk.defect.clone()) {
                 self.record.last_error = Some(error);
                 return self.vanish(None, now);
             }
             self.memory.serving = Some(serving.clone());
-            if let Some(since) = self.out_since.take() {
-                self.note(FleetEvent::Outage(between(since, now)));
+            if let Some(since) = self.out_of_service_since.take() {
+                self.record_event(FleetEvent::Outage(between(since, now)));
             }
-            self.enter(ServerPhase::Provisioned);
-            self.act(ServerAction::Serve(serving));
+            self.enter_phase(ServerPhase::Provisioned);
+            self.queue_action(ServerAction::Serve(serving));
             self.announce(EventKind::Startup, None, now);
             return;
         }
@@ -157,16 +160,16 @@ impl EmulatedServer {
         // mode.
         if self.disk.config.is_some() {
             self.record.relapses += 1;
-            self.note(FleetEvent::Relapsed);
+            self.record_event(FleetEvent::Relapsed);
         }
         self.record.first_request = None;
-        self.act(ServerAction::ComeBack);
-        self.enter(ServerPhase::Provisioning);
+        self.queue_action(ServerAction::ComeBack);
+        self.enter_phase(ServerPhase::Provisioning);
         self.announce(EventKind::Startup, None, now);
     }
 
     /// In a network with TLS: why a real server would not come into service after this `configure`.
-    pub(super) fn defect(&self, sent: &Arguments, own_time: WallClock) -> Option<String> {
+    pub(super) fn configuration_defect(&self, sent: &Arguments, skewed_now: WallClock) -> Option<String> {
         let network = &self.settings.network;
         if network.trust == NetworkTrust::Unknown {
             return None;
@@ -204,7 +207,7 @@ impl EmulatedServer {
             will_be_certified: false,
         };
         // It is the broker's clock that counts, so the offset of this server's clock is taken out.
-        let now = own_time.seconds() - self.own_time(WallClock::from_seconds(0)).seconds();
+        let now = skewed_now.seconds() - self.skewed_time(WallClock::from_seconds(0)).seconds();
         let network =
             ServerNetwork { trust: network.trust.clone(), lists_brokers: true, collectives: Vec::new() };
         judge_reply(&reply, &server, &network, now).errors.into_iter().next()
@@ -224,21 +227,21 @@ impl EmulatedServer {
     }
 
     /// The brokers that the provisioned server connects to, if they are not those of its fleet.
-    pub(super) fn own_brokers(&self) -> Option<Vec<String>> {
-        let urls = self.configured_brokers().filter(|_| self.has("", &ServerFault::DialsBrokers))?;
+    pub(super) fn brokers_to_dial(&self) -> Option<Vec<String>> {
+        let urls = self.configured_brokers().filter(|_| self.has_fault("", &ServerFault::DialsBrokers))?;
         Some(urls.split(',').map(|url| url.trim().to_owned()).collect())
     }
 
     /// Whether its configuration enables provisioning mode; `None` if it doesn't say. Parsed like Choria
     /// parses booleans.
-    pub(super) fn provisions(&self) -> Option<bool> {
+    pub(super) fn provisioning_mode_setting(&self) -> Option<bool> {
         let value = self.disk.config.as_ref()?.get("plugin.choria.server.provision")?.to_ascii_lowercase();
         Some(matches!(value.as_str(), "1" | "yes" | "true" | "y" | "t"))
     }
 
     /// How the server connects with its new configuration; `None` if it stays in provisioning mode.
     fn serving(&self) -> Option<Serving> {
-        let config = self.disk.config.as_ref().filter(|_| self.provisions() == Some(false))?;
+        let config = self.disk.config.as_ref().filter(|_| self.provisioning_mode_setting() == Some(false))?;
         let (credentials, default) =
             if config.get("plugin.security.provider").is_some_and(|name| name == "choria") {
                 // Without usable credentials, such a server falls back to provisioning mode regardless of its

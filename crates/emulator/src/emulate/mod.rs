@@ -48,10 +48,9 @@ use quartermaster_proto::choria::attestation::INVITATION_FACT;
 use serde::{Deserialize, Serialize};
 
 use self::connection::restart_without_roots;
-use crate::terminal::{complain, interrupted};
+use crate::terminal::{interrupted, report_error};
 
-/// Without `--timeout`.
-const FOREVER: Duration = Duration::from_hours(24 * 366);
+const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24 * 366);
 
 /// Arguments of `quartermaster-lab emulate`.
 #[derive(Debug, Clone, clap::Args)]
@@ -149,7 +148,7 @@ pub(crate) fn run(args: &EmulateArgs) -> Exit {
         None => emulate(args),
     };
     outcome.unwrap_or_else(|error| {
-        let exit = complain(&error);
+        let exit = report_error(&error);
         // Other errors of the fleet come from its options.
         let from_options =
             matches!(&error, EmulateError::Fleet(error) if !matches!(error, FleetError::Connection(_)));
@@ -274,7 +273,7 @@ fn emulate(args: &EmulateArgs) -> Result<Exit, EmulateError> {
     runtime.map_err(EmulateError::Start)?.block_on(async {
         let mut fleet = Fleet::start(settings).await?;
         let exit = watch(args, &mut fleet).await?;
-        show(args, &fleet);
+        print_counters(args, &fleet);
         if let Some(file) = &args.report {
             fleet.write_report(file).map_err(EmulateError::Report)?;
         }
@@ -288,7 +287,7 @@ async fn watch(args: &EmulateArgs, fleet: &mut Fleet) -> Result<Exit, EmulateErr
     let mut stopped = pin!(interrupted().map_err(EmulateError::Start)?);
     let mut ticks = tokio::time::interval(args.interval.max(Duration::from_millis(50)));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let end = tokio::time::Instant::now() + args.timeout.unwrap_or(FOREVER);
+    let end = tokio::time::Instant::now() + args.timeout.unwrap_or(DEFAULT_TIMEOUT);
     loop {
         tokio::select! {
             () = &mut stopped => return Ok(Exit::Success),
@@ -297,7 +296,7 @@ async fn watch(args: &EmulateArgs, fleet: &mut Fleet) -> Result<Exit, EmulateErr
                 return Ok(if args.until_done { Exit::Failure } else { Exit::Success });
             }
             _ = ticks.tick() => {
-                if !show(args, fleet) {
+                if !print_counters(args, fleet) {
                     // Standard output is closed.
                     return Ok(Exit::Success);
                 }
@@ -324,10 +323,10 @@ pub(crate) struct ProgressLine {
 /// Prints the counters. Returns false if standard output is closed.
 ///
 /// A server is `down` before its start, and `off` during a power cut.
-fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
+fn print_counters(args: &EmulateArgs, fleet: &Fleet) -> bool {
     let stats = fleet.stats();
     let line = if args.json {
-        let defect = if stats.vanished > 0 { fleet.defect() } else { None };
+        let defect = if stats.vanished > 0 { fleet.first_defect() } else { None };
         serde_json::to_string(&ProgressLine { totals: stats, times: fleet.times(), defect })
             .unwrap_or_default()
     } else {

@@ -41,7 +41,7 @@ pub struct Network {
     /// can't work with it.
     pub(super) trust: NetworkTrust,
     /// Servers in provisioning mode dial the brokers of the token, whatever the fleet's settings say.
-    pub(super) is_dialled: bool,
+    pub(super) dials_token_brokers: bool,
     /// Running servers check `reprovision` against the policy that they were sent.
     pub(super) applies_policies: bool,
 }
@@ -75,7 +75,7 @@ impl Network {
             signing_key: None,
             server_key: None,
             trust: NetworkTrust::Unknown,
-            is_dialled: false,
+            dials_token_brokers: false,
             applies_policies: true,
         })
     }
@@ -92,7 +92,7 @@ impl Network {
         generation: Generation,
         upgradable: bool,
     ) -> Result<Self, NetworkError> {
-        let key = SigningKey::from_bytes(&seeded(seed, "network").random());
+        let key = SigningKey::from_bytes(&seeded_rng(seed, "network").random());
         let v2 = generation == Generation::V2;
         let jwt = provisioning_jwt(token, "nats://127.0.0.1:4222", v2, upgradable, &key)
             .map_err(NetworkError::Sign)?;
@@ -139,13 +139,14 @@ impl Network {
     /// The same network with these brokers in its token; `None` if the signing key is unknown.
     ///
     /// Like real servers, those with a connection of their own then dial these brokers whenever they start in
-    /// provisioning mode, and the fleet's brokers when they serve. A shared connection stays with the former.
+    /// provisioning mode, and the fleet's brokers when they serve. A shared connection stays with the token's
+    /// brokers.
     pub fn provisioned_at(&self, urls: &[String]) -> Option<Self> {
         let jwt = self.signed(|claims| {
             claims.insert("chu".to_owned(), json!(urls.join(",")));
         })?;
         let claims = parse_provisioning(&jwt).ok()?;
-        Some(Self { jwt, claims, is_dialled: true, ..self.clone() })
+        Some(Self { jwt, claims, dials_token_brokers: true, ..self.clone() })
     }
 
     pub(super) fn brokers(&self) -> Vec<String> {
@@ -180,7 +181,7 @@ pub(super) fn decode_claims(jwt: &str) -> Option<Map<String, Value>> {
 
 /// Random numbers that are always the same for this seed and name. Keys made from them are predictable on
 /// purpose: never use them outside a test network.
-pub(super) fn seeded(seed: u64, name: &str) -> Xoshiro256PlusPlus {
+pub(super) fn seeded_rng(seed: u64, name: &str) -> Xoshiro256PlusPlus {
     Xoshiro256PlusPlus::from_seed(Sha256::digest(format!("{seed} {name}")).into())
 }
 
@@ -208,10 +209,10 @@ pub(super) fn provisioning_jwt(
 ) -> Result<String, IssueError> {
     let extensions = serde_json::value::to_raw_value(&json!({"rack": "r1"})).ok();
     ImageToken { token, urls, is_protocol_2: v2, is_upgradable: upgradable, extensions, facts: "" }
-        .sign(&signing(key), token_terms())
+        .sign(&issuing_key(key), token_terms())
 }
 
-pub(super) fn signing(key: &SigningKey) -> sign::SigningKey {
+pub(super) fn issuing_key(key: &SigningKey) -> sign::SigningKey {
     sign::SigningKey::from_seed(key.as_bytes())
 }
 
@@ -337,7 +338,7 @@ pub(super) struct CertificateRequest {
 /// RSA keys, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of
 /// requests.
 pub struct KeyPool {
-    /// Keys are generated until there are so many, then reused in turn.
+    /// Keys are generated until there are this many, then reused in turn.
     size: usize,
     /// The keys, and the position of the one that was reused last.
     keys: Mutex<(Vec<Arc<KeyPair>>, usize)>,
@@ -361,7 +362,7 @@ impl KeyPool {
         Self { size: size.max(1), keys: Mutex::default() }
     }
 
-    /// Generates the keys that so many servers of this network will use. Otherwise the first requests stall
+    /// Generates the keys that this many servers of this network will use. Otherwise the first requests stall
     /// all servers.
     pub(super) fn fill(&self, network: &Network, servers: usize) -> Result<(), CertificateError> {
         if matches!(network.trust, NetworkTrust::Certificates { .. }) {
@@ -401,13 +402,13 @@ impl KeyPool {
         }
         let request = params.serialize_request(key.as_ref()).map_err(CertificateError::Request)?;
         Ok(CertificateRequest {
-            csr: armour("CERTIFICATE REQUEST", request.der()),
-            public_key: armour("PUBLIC KEY", key.public_key_raw()),
+            csr: pem_encode("CERTIFICATE REQUEST", request.der()),
+            public_key: pem_encode("PUBLIC KEY", key.public_key_raw()),
         })
     }
 }
 
-pub(super) fn armour(label: &str, der: &[u8]) -> String {
+pub(super) fn pem_encode(label: &str, der: &[u8]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new(label, der), config)
 }

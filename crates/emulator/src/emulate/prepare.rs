@@ -15,7 +15,9 @@ use rand::rngs::Xoshiro256PlusPlus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::network::{CertificateError, create_authority, provisioning_jwt, seeded, signing, token_terms};
+use super::network::{
+    CertificateError, create_authority, issuing_key, provisioning_jwt, seeded_rng, token_terms,
+};
 
 #[derive(Debug, Clone)]
 pub struct PrepareSettings {
@@ -88,18 +90,18 @@ pub enum PrepareError {
 pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetworks, PrepareError> {
     let dir =
         std::path::absolute(dir).map_err(|source| PrepareError::Write { path: dir.to_owned(), source })?;
-    let mut random = seeded(settings.seed.unwrap_or_else(rand::random), "prepare");
+    let mut random = seeded_rng(settings.seed.unwrap_or_else(rand::random), "prepare");
     let mut folder = |name: &str| NetworkDirectory {
         dir: dir.join(name),
         settings,
-        random: seeded(random.random(), name),
+        random: seeded_rng(random.random(), name),
     };
-    let plain = folder("plain").plain()?;
+    let plain = folder("plain").write_plain()?;
     let (issuer, x509) = (folder("issuer"), folder("x509"));
-    // This comes first, because `issuer` and `broker` use the broker's certificate that it writes.
-    let x509 = x509.x509()?;
-    let (issuer, choria_broker_config) = issuer.issuer()?;
-    let broker_config = folder("").broker()?;
+    // This comes first, because the issuer network and the broker use the broker's certificate that it writes.
+    let x509 = x509.write_x509()?;
+    let (issuer, choria_broker_config) = issuer.write_issuer()?;
+    let broker_config = folder("").write_broker_config()?;
     Ok(PreparedNetworks { plain, issuer, x509, broker_config, choria_broker_config })
 }
 
@@ -120,7 +122,7 @@ impl NetworkDirectory<'_> {
         Ok(path)
     }
 
-    fn key(&mut self, name: &str) -> Result<SigningKey, PrepareError> {
+    fn write_key(&mut self, name: &str) -> Result<SigningKey, PrepareError> {
         let key = SigningKey::from_bytes(&self.random.random());
         self.write(&format!("{name}.seed"), &hex::encode(key.to_bytes()), 0o600)?;
         self.write(&format!("{name}.public"), &hex::encode(key.verifying_key().to_bytes()), 0o644)?;
@@ -128,18 +130,19 @@ impl NetworkDirectory<'_> {
     }
 
     /// Writes a key and its client token.
-    fn client(
+    fn write_client(
         &mut self,
         file: &str,
         role: ClientRole,
         name: &str,
         issuer: &SigningKey,
     ) -> Result<PathBuf, PrepareError> {
-        let token = role.token(name, &signing(&self.key(file)?), &signing(issuer), token_terms())?;
+        let token =
+            role.token(name, &issuing_key(&self.write_key(file)?), &issuing_key(issuer), token_terms())?;
         self.write(&format!("{file}.jwt"), &token, 0o600)
     }
 
-    fn provisioning_token(&self, v2: bool, key: &SigningKey) -> Result<PathBuf, PrepareError> {
+    fn write_provisioning_token(&self, v2: bool, key: &SigningKey) -> Result<PathBuf, PrepareError> {
         let urls = format!("nats://{}", self.settings.broker);
         self.write(
             "provisioning.jwt",
@@ -150,7 +153,12 @@ impl NetworkDirectory<'_> {
 
     /// Writes the provisioner's configuration: `choria` and `yaml` are the lines that differ between the
     /// networks.
-    fn provisioner(self, helper: PathBuf, choria: &str, yaml: &str) -> Result<NetworkFiles, PrepareError> {
+    fn write_provisioner_config(
+        self,
+        helper: PathBuf,
+        choria: &str,
+        yaml: &str,
+    ) -> Result<NetworkFiles, PrepareError> {
         let choria_config =
             self.write("choria.cfg", &format!("plugin.choria.use_srv = false\n{choria}"), 0o644)?;
         let mut text = format!(
@@ -170,15 +178,15 @@ impl NetworkDirectory<'_> {
 
     /// Writes the section `fleet` into a file of its own, so that `provisioner.yaml` also works with Choria
     /// Provisioner, which has no such section.
-    fn fleet_section(&self, section: &Value) -> Result<PathBuf, PrepareError> {
+    fn write_fleet_section(&self, section: &Value) -> Result<PathBuf, PrepareError> {
         self.write("fleet.yaml", &format!("fleet: {section}\n"), 0o644)
     }
 
-    fn plain(mut self) -> Result<NetworkFiles, PrepareError> {
-        let key = self.key("signer")?;
-        self.provisioning_token(false, &key)?;
-        self.fleet_section(&json!({"collectives": ["mcollective"]}))?;
-        let helper = self.helpers(&[("plugin.security.provider", "file")])?;
+    fn write_plain(mut self) -> Result<NetworkFiles, PrepareError> {
+        let key = self.write_key("signer")?;
+        self.write_provisioning_token(false, &key)?;
+        self.write_fleet_section(&json!({"collectives": ["mcollective"]}))?;
+        let helper = self.write_helpers(&[("plugin.security.provider", "file")])?;
         let choria = format!(
             "identity = provisioner.example.net\nplugin.security.provider = file\n\
              plugin.choria.middleware_hosts = nats://{}\n",
@@ -189,25 +197,25 @@ impl NetworkDirectory<'_> {
             "choria_insecure: true\njwt_verify_cert: {dir}/signer.public\njwt_signing_key: {dir}/signer.seed\n\
              features:\n  jwt: true\n  ed25519: true\n"
         );
-        self.provisioner(helper, &choria, &yaml)
+        self.write_provisioner_config(helper, &choria, &yaml)
     }
 
     /// Also writes the configuration of a Choria broker.
-    fn issuer(mut self) -> Result<(NetworkFiles, PathBuf), PrepareError> {
-        let issuer = self.key("issuer")?;
-        self.client("signer", ClientRole::SigningProvisioner, "provisioner_signer", &issuer)?;
-        self.provisioning_token(true, &issuer)?;
+    fn write_issuer(mut self) -> Result<(NetworkFiles, PathBuf), PrepareError> {
+        let issuer = self.write_key("issuer")?;
+        self.write_client("signer", ClientRole::SigningProvisioner, "provisioner_signer", &issuer)?;
+        self.write_provisioning_token(true, &issuer)?;
         let public = hex::encode(issuer.verifying_key().to_bytes());
-        let helper = self.helpers(&[
+        let helper = self.write_helpers(&[
             ("plugin.security.choria.seed_file", "/etc/choria/server.seed"),
             ("plugin.security.choria.token_file", "/etc/choria/server.jwt"),
             ("plugin.security.issuer.choria.public", &public),
             ("plugin.security.issuer.names", "choria"),
             ("plugin.security.provider", "choria"),
         ])?;
-        let broker = self.choria_broker(&issuer)?;
-        let token = self.client("fleet", ClientRole::Fleet, "quartermaster", &issuer)?;
-        self.fleet_section(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
+        let broker = self.write_choria_broker_config(&issuer)?;
+        let token = self.write_client("fleet", ClientRole::Fleet, "quartermaster", &issuer)?;
+        self.write_fleet_section(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
         let dir = self.dir.display();
         let choria = format!(
             "identity = provisioner_signer\nplugin.choria.middleware_hosts = nats://{}\n\
@@ -220,15 +228,15 @@ impl NetworkDirectory<'_> {
              jwt_signing_key: {dir}/signer.seed\njwt_signing_token: {dir}/signer.jwt\n\
              features:\n  jwt: true\n  ed25519: true\n"
         );
-        Ok((self.provisioner(helper, &choria, &yaml)?, broker))
+        Ok((self.write_provisioner_config(helper, &choria, &yaml)?, broker))
     }
 
     /// A network with protocol 1, signed with the provisioner's certificate. The helper signs the servers'
     /// certificate requests with the authority that also issued the broker's certificate.
-    fn x509(mut self) -> Result<NetworkFiles, PrepareError> {
-        let key = self.key("signer")?;
-        self.provisioning_token(false, &key)?;
-        self.fleet_section(&json!({"collectives": ["mcollective"]}))?;
+    fn write_x509(mut self) -> Result<NetworkFiles, PrepareError> {
+        let key = self.write_key("signer")?;
+        self.write_provisioning_token(false, &key)?;
+        self.write_fleet_section(&json!({"collectives": ["mcollective"]}))?;
         // Keep existing certificates: a running broker may already use them.
         if !self.dir.join("ca.key").exists() {
             for (name, certified) in ["ca", "broker", "provisioner"].iter().zip(create_authority()?) {
@@ -253,10 +261,10 @@ impl NetworkDirectory<'_> {
             "broker_provisioning_password: provSecret\njwt_verify_cert: {dir}/signer.public\n\
              features:\n  jwt: true\n  pki: true\n"
         );
-        self.provisioner(helper, &choria, &yaml)
+        self.write_provisioner_config(helper, &choria, &yaml)
     }
 
-    fn broker(&self) -> Result<PathBuf, PrepareError> {
+    fn write_broker_config(&self) -> Result<PathBuf, PrepareError> {
         let [certificate, key] =
             ["x509/broker.pem", "x509/broker.key"].map(|name| json!(self.dir.join(name)));
         let text = format!(
@@ -268,9 +276,13 @@ impl NetworkDirectory<'_> {
     }
 
     /// The configuration of a Choria broker that trusts this issuer.
-    fn choria_broker(&mut self, issuer: &SigningKey) -> Result<PathBuf, PrepareError> {
-        let token =
-            broker_token("localhost", &signing(&self.key("broker")?), &signing(issuer), token_terms())?;
+    fn write_choria_broker_config(&mut self, issuer: &SigningKey) -> Result<PathBuf, PrepareError> {
+        let token = broker_token(
+            "localhost",
+            &issuing_key(&self.write_key("broker")?),
+            &issuing_key(issuer),
+            token_terms(),
+        )?;
         self.write("broker.jwt", &token, 0o600)?;
         for name in ["broker.pem", "broker.key"] {
             let path = self.dir.join(name);
@@ -294,7 +306,7 @@ impl NetworkDirectory<'_> {
     /// Writes the sample helper and the simplest ones, for measurements, which give every server the same
     /// decision: `static.sh` prints it without parsing the request, and long-running helpers read it from
     /// `decision.json`. `security` are the servers' settings that differ between the networks.
-    fn helpers(&self, security: &[(&str, &str)]) -> Result<PathBuf, PrepareError> {
+    fn write_helpers(&self, security: &[(&str, &str)]) -> Result<PathBuf, PrepareError> {
         let common = [
             ("loglevel", "info"),
             ("plugin.choria.middleware_hosts", self.settings.broker.as_str()),

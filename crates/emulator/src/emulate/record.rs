@@ -113,13 +113,13 @@ pub struct EmulatedHistory {
 
 impl EmulatedHistory {
     /// How often it returned to provisioning mode, for any reason.
-    pub(super) fn returns(&self) -> u32 {
+    pub(super) fn returns_to_provisioning(&self) -> u32 {
         self.relapses + self.resets
     }
 
     /// `configure` requests after the first one, except those after a return to provisioning mode.
     pub fn duplicate_configures(&self) -> u32 {
-        self.configures.saturating_sub(1).saturating_sub(self.returns())
+        self.configures.saturating_sub(1).saturating_sub(self.returns_to_provisioning())
     }
 
     /// Pairs of successive `configure` requests without a return to provisioning mode in between, where the
@@ -208,7 +208,7 @@ pub struct FleetStats {
     pub connects: u64,
 }
 
-/// How long a fleet has been worked on, and what renewals have meant for it.
+/// How long the provisioning and the renewals of a fleet have taken.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FleetTimes {
@@ -243,14 +243,14 @@ impl FleetStats {
         }
     }
 
-    fn add(&mut self, note: FleetEvent) {
-        let counter = match note {
+    fn add(&mut self, event: FleetEvent) {
+        let counter = match event {
             FleetEvent::Phase(before, after) => {
                 *self.phase(before) -= 1;
                 self.phase(after)
             }
-            FleetEvent::Configured(again) => {
-                self.repeated_configures += u64::from(again);
+            FleetEvent::Configured(is_repeated) => {
+                self.repeated_configures += u64::from(is_repeated);
                 &mut self.configures
             }
             FleetEvent::Connected => {
@@ -302,10 +302,8 @@ pub(super) struct FleetFigures {
     authorization_checks: u64,
     started: Option<Instant>,
     first_request: Option<Instant>,
-    /// When the latest server was configured.
-    configured: Option<Instant>,
-    /// When the latest server came back from its restart.
-    back: Option<Instant>,
+    last_configured_at: Option<Instant>,
+    last_back_at: Option<Instant>,
 }
 
 impl Totals {
@@ -323,18 +321,18 @@ impl Totals {
         self.figures.lock()
     }
 
-    pub(super) fn add(&self, note: FleetEvent) {
+    pub(super) fn add(&self, event: FleetEvent) {
         let mut figures = self.figures();
-        figures.stats.add(note);
-        match note {
+        figures.stats.add(event);
+        match event {
             FleetEvent::Phase(ServerPhase::Down, _) => {
                 figures.started.get_or_insert_with(Instant::now);
             }
-            FleetEvent::Phase(_, ServerPhase::Provisioned) => figures.back = Some(Instant::now()),
+            FleetEvent::Phase(_, ServerPhase::Provisioned) => figures.last_back_at = Some(Instant::now()),
             FleetEvent::Request => {
                 figures.first_request.get_or_insert_with(Instant::now);
             }
-            FleetEvent::Configured(_) => figures.configured = Some(Instant::now()),
+            FleetEvent::Configured(_) => figures.last_configured_at = Some(Instant::now()),
             FleetEvent::Attempt(took) => figures.attempts.push(whole_ms(took)),
             FleetEvent::RestartDelay(delay) => figures.restart_delays += delay,
             FleetEvent::Outage(took) => figures.outages.push(whole_ms(took)),
@@ -342,7 +340,7 @@ impl Totals {
             _ => {}
         }
         drop(figures);
-        if !matches!(note, FleetEvent::Request | FleetEvent::Dropped | FleetEvent::Attempt(_)) {
+        if !matches!(event, FleetEvent::Request | FleetEvent::Dropped | FleetEvent::Attempt(_)) {
             self.changed.notify_waiters();
         }
     }
@@ -350,12 +348,15 @@ impl Totals {
 
 impl FleetFigures {
     pub(super) fn times(&self) -> FleetTimes {
-        let until_configured = |start: Option<Instant>| Some(whole_ms(self.configured? - start?));
+        let until_configured = |start: Option<Instant>| Some(whole_ms(self.last_configured_at? - start?));
         FleetTimes {
             median_attempt_ms: median(&self.attempts),
             worked_ms: until_configured(self.started),
             served_ms: until_configured(self.first_request),
-            back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),
+            back_ms: self
+                .last_back_at
+                .zip(self.started)
+                .map(|(last_back_at, started)| whole_ms(last_back_at - started)),
             restart_delays_ms: whole_ms(self.restart_delays),
             median_outage_ms: median(&self.outages),
             longest_outage_ms: self.outages.iter().copied().max(),

@@ -17,16 +17,16 @@ use rcgen::{BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, 
 use serde_json::{Map, Value, json};
 
 use super::agents::Refusal;
-use super::network::{Network, armour, encode, encode_header, sign};
+use super::network::{Network, encode, encode_header, pem_encode, sign};
 use super::server::EmulatedServer;
 
 /// Choria lets a certificate with such a name act for others, so the provisioner must never accept it from a
 /// server.
-const PRIVILEGED: &str = "ops.privileged.choria";
+const PRIVILEGED_NAME: &str = "ops.privileged.choria";
 /// Almost the maximum that fits into the broker's limit of 1 MiB after the three base64 encodings of
 /// protocol 2.
-const FILLER: usize = 400 * 1024;
-const DEPTH: usize = 100_000;
+const FILLER_SIZE: usize = 400 * 1024;
+const NESTING_DEPTH: usize = 100_000;
 const DAY: i64 = 86_400;
 
 /// A wrong reply. `--fault` takes the name in snake case; the comment is the description in
@@ -179,13 +179,17 @@ impl Malformation {
         use ReplyChange::{Frame, Output, Outputs, Reply, Request, Token};
         match self {
             Self::WrongTypes => Reply(|reply| {
-                outputs(reply, |outputs| outputs.values_mut().for_each(|value| *value = other_type(value)));
+                edit_outputs(reply, |outputs| {
+                    outputs.values_mut().for_each(|value| *value = other_type(value));
+                });
             }),
             Self::NullOutputs => Reply(|reply| {
-                outputs(reply, |outputs| outputs.values_mut().for_each(|value| *value = Value::Null));
+                edit_outputs(reply, |outputs| outputs.values_mut().for_each(|value| *value = Value::Null));
             }),
-            Self::MissingOutputs => Reply(|reply| outputs(reply, Map::clear)),
-            Self::Oversized => Reply(|reply| outputs(reply, |all| set(all, "filler", "x".repeat(FILLER)))),
+            Self::MissingOutputs => Reply(|reply| edit_outputs(reply, Map::clear)),
+            Self::Oversized => {
+                Reply(|reply| edit_outputs(reply, |all| set(all, "filler", "x".repeat(FILLER_SIZE))))
+            }
             Self::DataNotObject => Reply(|reply| {
                 edit(&mut reply.payload, |rpc| set(rpc, "data", json!(["not", "an", "object"])));
             }),
@@ -203,7 +207,7 @@ impl Malformation {
             }),
             Self::NotJson => Reply(|reply| reply.payload = b"this is not JSON".to_vec()),
             Self::DeepJson => Reply(|reply| {
-                let outputs = format!("{}{}", "[".repeat(DEPTH), "]".repeat(DEPTH));
+                let outputs = format!("{}{}", "[".repeat(NESTING_DEPTH), "]".repeat(NESTING_DEPTH));
                 let rpc = format!(r#"{{"action":"x","statuscode":0,"statusmsg":"OK","data":{outputs}}}"#);
                 reply.payload = rpc.into_bytes();
             }),
@@ -290,7 +294,7 @@ impl Malformation {
             Self::NonPemCsr => Output("gencsr", "csr", "no certificate request at all\n".to_owned()),
             Self::CsrGarbage => {
                 let der = [0x30, 0x82, 0xff, 0xff, 1, 2, 3];
-                Output("gencsr", "csr", armour("CERTIFICATE REQUEST", &der))
+                Output("gencsr", "csr", pem_encode("CERTIFICATE REQUEST", &der))
             }
             Self::CsrBadProof => Outputs("gencsr", |outputs| {
                 let request =
@@ -300,38 +304,42 @@ impl Malformation {
                 if let Some(byte) = der.last_mut() {
                     *byte ^= 1;
                 }
-                set(outputs, "csr", armour("CERTIFICATE REQUEST", &der));
+                set(outputs, "csr", pem_encode("CERTIFICATE REQUEST", &der));
             }),
             Self::CsrWrongName => Request(|request| {
                 request.distinguished_name.push(DnType::CommonName, "somebody.else.example.net");
                 Ok(())
             }),
-            Self::CsrPrivilegedName => Request(|request| dns_name(request, PRIVILEGED)),
-            Self::CsrPrivilegedUpper => Request(|request| dns_name(request, &PRIVILEGED.to_uppercase())),
-            Self::CsrPrivilegedDot => Request(|request| dns_name(request, &format!("{PRIVILEGED}."))),
+            Self::CsrPrivilegedName => Request(|request| add_dns_name(request, PRIVILEGED_NAME)),
+            Self::CsrPrivilegedUpper => {
+                Request(|request| add_dns_name(request, &PRIVILEGED_NAME.to_uppercase()))
+            }
+            Self::CsrPrivilegedDot => {
+                Request(|request| add_dns_name(request, &format!("{PRIVILEGED_NAME}.")))
+            }
             Self::CsrPrivilegedNul => {
-                Request(|request| dns_name(request, &format!("{PRIVILEGED}\0.example.net")))
+                Request(|request| add_dns_name(request, &format!("{PRIVILEGED_NAME}\0.example.net")))
             }
             Self::CsrPrivilegedEmail => Request(|request| {
-                let address = Ia5String::try_from(format!("root@{PRIVILEGED}"))?;
+                let address = Ia5String::try_from(format!("root@{PRIVILEGED_NAME}"))?;
                 request.subject_alt_names.push(SanType::Rfc822Name(address));
                 Ok(())
             }),
             Self::CsrPrivilegedUri => Request(|request| {
-                let address = Ia5String::try_from(format!("https://{PRIVILEGED}:443/x"))?;
+                let address = Ia5String::try_from(format!("https://{PRIVILEGED_NAME}:443/x"))?;
                 request.subject_alt_names.push(SanType::URI(address));
                 Ok(())
             }),
             Self::CsrPrivilegedDirectory => Request(|request| {
                 // GeneralNames with a directoryName that has one common name. rcgen can't write it.
-                let name = [der(0x06, &[0x55, 0x04, 0x03]), der(0x0c, PRIVILEGED.as_bytes())].concat();
+                let name = [der(0x06, &[0x55, 0x04, 0x03]), der(0x0c, PRIVILEGED_NAME.as_bytes())].concat();
                 let name = der(0x30, &der(0xa4, &der(0x30, &der(0x31, &der(0x30, &name)))));
                 request.custom_extensions.push(CustomExtension::from_oid_content(&[2, 5, 29, 17], name));
                 Ok(())
             }),
             Self::CsrPrivilegedOther => Request(|request| {
                 let principal = vec![1, 3, 6, 1, 4, 1, 311, 20, 2, 3];
-                request.subject_alt_names.push(SanType::OtherName((principal, PRIVILEGED.into())));
+                request.subject_alt_names.push(SanType::OtherName((principal, PRIVILEGED_NAME.into())));
                 Ok(())
             }),
             Self::CsrCa => Request(|request| {
@@ -373,8 +381,7 @@ fn edited(mut json: Vec<u8>, change: impl FnOnce(&mut Object)) -> Vec<u8> {
     json
 }
 
-/// Changes the outputs of an RPC reply.
-pub(super) fn outputs(reply: &mut envelope::Reply, change: impl FnOnce(&mut Object)) {
+pub(super) fn edit_outputs(reply: &mut envelope::Reply, change: impl FnOnce(&mut Object)) {
     edit(&mut reply.payload, |rpc| {
         if let Some(Value::Object(outputs)) = rpc.get_mut("data") {
             change(outputs);
@@ -402,7 +409,7 @@ fn other_generation(frame: Vec<u8>) -> Vec<u8> {
     seal_reply(other, &open.reply, Some(["broker", &open.reply.sender, "broker"])).unwrap_or_default()
 }
 
-fn dns_name(request: &mut CertificateParams, name: &str) -> Result<(), rcgen::Error> {
+fn add_dns_name(request: &mut CertificateParams, name: &str) -> Result<(), rcgen::Error> {
     request.subject_alt_names.push(SanType::DnsName(name.to_owned().try_into()?));
     Ok(())
 }
@@ -454,7 +461,7 @@ pub(super) fn seal(
     let change = malformation.map(Malformation::change);
     match &change {
         Some(ReplyChange::Reply(change)) => change(&mut reply),
-        Some(ReplyChange::Outputs(_, change)) => outputs(&mut reply, change),
+        Some(ReplyChange::Outputs(_, change)) => edit_outputs(&mut reply, change),
         Some(ReplyChange::Output(_, name, value)) => set_output(&mut reply, name, value),
         Some(ReplyChange::Token(token)) => {
             if let Some(token) = token(&settings.network) {
@@ -479,7 +486,7 @@ pub(super) fn seal(
 }
 
 fn set_output(reply: &mut Reply, name: &str, value: &str) {
-    outputs(reply, |outputs| {
+    edit_outputs(reply, |outputs| {
         outputs.insert(name.to_owned(), value.into());
     });
 }

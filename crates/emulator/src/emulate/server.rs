@@ -3,7 +3,7 @@
 //! It uses no socket and no clock. Call `start` once, `receive` for each request, and `wake` when the delay
 //! of an [`ServerAction::Wake`] has passed. `agents.rs` has its RPC actions, `life.rs` its starts and ends.
 //!
-//! The phase only changes through `enter`, which also reports the change to the fleet's counters.
+//! The phase only changes through `enter_phase`, which also reports the change to the fleet's counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use super::agents::{self, Refusal};
 use super::fault::{DrawnFault, ServerFault};
 use super::fleet::EmulatorSettings;
-use super::network::seeded;
+use super::network::seeded_rng;
 use super::record::{Configured, EmulatedHistory, FleetEvent, ReceivedReprovision, ServerPhase};
 use super::reply;
 use super::reply::Malformation;
@@ -81,10 +81,9 @@ pub struct EmulatedServer {
     pub(super) memory: ServerMemory,
     pub(super) disk: ServerDisk,
     pub(super) faults: Box<[DrawnFault]>,
-    /// During a power cut: when the power returns.
-    pub(super) powered_at: Option<WallClock>,
-    /// When a restart has taken it out of service, until it is back.
-    pub(super) out_since: Option<WallClock>,
+    pub(super) power_returns_at: Option<WallClock>,
+    /// Set from a restart until the server is back in service.
+    pub(super) out_of_service_since: Option<WallClock>,
     pub(super) actions: Vec<ServerAction>,
 }
 
@@ -108,12 +107,12 @@ pub(super) struct ServerDisk {
     /// Action policies, by the names of their files.
     pub(super) policies: BTreeMap<String, String>,
     /// Its Rego files have no rule that sets `allow`. The emulator evaluates no other Rego.
-    pub(super) has_closed_rego: bool,
+    pub(super) rego_denies_all: bool,
     pub(super) version: Option<String>,
     /// Its last certificate request.
     pub(super) csr: Option<Box<CsrReply>>,
     /// Its last key, and from when its facts show a signature over it by the machine's SSH host key.
-    pub(super) fresh: Option<Box<(FreshKey, WallClock)>>,
+    pub(super) key_to_attest: Option<Box<(FreshKey, WallClock)>>,
     /// Why a real server would not come into service with these files.
     pub(super) defect: Option<String>,
 }
@@ -124,14 +123,13 @@ struct ReplyFaults {
     delay: Duration,
     malformation: Option<Malformation>,
     duplicate: bool,
-    /// Followed by a different reply.
-    contradicted: bool,
+    adds_different_reply: bool,
 }
 
 impl EmulatedServer {
     pub fn new(identity: Identity, settings: Arc<EmulatorSettings>) -> Self {
         Self {
-            random: seeded(settings.seed, identity.as_str()),
+            random: seeded_rng(settings.seed, identity.as_str()),
             faults: settings.faults.draw(settings.seed, identity.as_str()).into(),
             identity,
             settings,
@@ -139,8 +137,8 @@ impl EmulatedServer {
             reprovisions: Vec::new(),
             memory: ServerMemory::default(),
             disk: ServerDisk::default(),
-            powered_at: None,
-            out_since: None,
+            power_returns_at: None,
+            out_of_service_since: None,
             actions: Vec::new(),
         }
     }
@@ -194,11 +192,11 @@ impl EmulatedServer {
             None => matches!(self.record.phase, ServerPhase::Provisioning | ServerPhase::Restarting),
         };
         if listens {
-            if self.accepts(open, self.own_time(now)) {
-                self.note(FleetEvent::Request);
+            if self.accepts(open, self.skewed_time(now)) {
+                self.record_event(FleetEvent::Request);
                 self.handle(open, now);
             } else {
-                self.note(FleetEvent::Dropped);
+                self.record_event(FleetEvent::Dropped);
             }
         }
         std::mem::take(&mut self.actions)
@@ -222,7 +220,7 @@ impl EmulatedServer {
     }
 
     fn handle(&mut self, open: &OpenRequest, true_time: WallClock) {
-        let now = self.own_time(true_time);
+        let now = self.skewed_time(true_time);
         let request = &open.request;
         if request.agent == "discovery" {
             if discovery::is_ping(&request.payload) {
@@ -257,7 +255,7 @@ impl EmulatedServer {
             });
         } else if is_reprovision && !self.memory.has_seen_authorization_check {
             self.memory.has_seen_authorization_check = true;
-            self.note(FleetEvent::AuthorizationCheck);
+            self.record_event(FleetEvent::AuthorizationCheck);
         }
         if let Err(Refusal::Error(_, text)) = &result {
             self.record.last_error = Some(text.clone());
@@ -267,7 +265,7 @@ impl EmulatedServer {
         let lost = result.is_ok() && (faults.lost || faults.malformation.is_some());
         if lost {
             self.record.lost_replies += 1;
-            self.note(FleetEvent::ReplyLost);
+            self.record_event(FleetEvent::ReplyLost);
         }
         if result.is_ok() && call.action == "configure" {
             self.record.configured.push(Configured {
@@ -277,7 +275,7 @@ impl EmulatedServer {
                 at_ms: true_time.nanos() / 1_000_000,
                 reply_lost: lost,
                 complaint: self.record.complaints > complaints,
-                relapses: self.record.returns(),
+                relapses: self.record.returns_to_provisioning(),
             });
         }
         if !faults.lost
@@ -297,7 +295,7 @@ impl EmulatedServer {
                 ServerFault::Silence => changes.lost = true,
                 ServerFault::Late(delay) => changes.delay += delay,
                 ServerFault::Duplicate => changes.duplicate = true,
-                ServerFault::TwoReplies => changes.contradicted = true,
+                ServerFault::TwoReplies => changes.adds_different_reply = true,
                 ServerFault::LoseReply(times) => {
                     if done && drawn.occurred < times {
                         drawn.occurred += 1;
@@ -335,21 +333,21 @@ impl EmulatedServer {
     fn reply(&mut self, open: &OpenRequest, payload: Vec<u8>, faults: &ReplyFaults, now: WallClock) {
         let delay = self.settings.reply_delay + faults.delay;
         let subject = || open.reply_to.clone();
-        let other = if faults.contradicted { reply::other_payload(&payload) } else { None };
+        let other = if faults.adds_different_reply { reply::other_payload(&payload) } else { None };
         let payload = reply::seal(self, open, payload, faults.malformation, now);
         if faults.duplicate {
-            self.act(ServerAction::Publish { subject: subject(), payload: payload.clone(), delay });
+            self.queue_action(ServerAction::Publish { subject: subject(), payload: payload.clone(), delay });
         }
-        self.act(ServerAction::Publish { subject: subject(), payload, delay });
+        self.queue_action(ServerAction::Publish { subject: subject(), payload, delay });
         if let Some(other) = other {
             let payload = reply::seal(self, open, other, None, now);
-            self.act(ServerAction::Publish { subject: subject(), payload, delay });
+            self.queue_action(ServerAction::Publish { subject: subject(), payload, delay });
         }
         self.record.replies += 1;
     }
 
     /// Takes or extends the lock for the sender of this request. Returns false if another client holds it.
-    pub(super) fn lock(&mut self, request: &Request, now: WallClock) -> bool {
+    pub(super) fn try_lock(&mut self, request: &Request, now: WallClock) -> bool {
         let owner = format!("{}.{}", request.sender, request.caller);
         let free = self.memory.lock.as_ref().is_none_or(|(other, until)| *other == owner || *until <= now);
         if free {
@@ -360,36 +358,37 @@ impl EmulatedServer {
 
     /// The argument of the first fault that `pick` accepts and that affects `action`, which is empty outside of a
     /// request.
-    pub(super) fn fault<T>(&self, action: &str, pick: impl Fn(&ServerFault) -> Option<T>) -> Option<T> {
+    pub(super) fn find_fault<T>(&self, action: &str, pick: impl Fn(&ServerFault) -> Option<T>) -> Option<T> {
         let mut affecting = self.faults.iter().filter(|drawn| drawn.action.is_none_or(|only| only == action));
         affecting.find_map(|drawn| pick(&drawn.fault))
     }
 
-    pub(super) fn has(&self, action: &str, fault: &ServerFault) -> bool {
-        self.fault(action, |own| (own == fault).then_some(())).is_some()
+    pub(super) fn has_fault(&self, action: &str, fault: &ServerFault) -> bool {
+        self.find_fault(action, |own| (own == fault).then_some(())).is_some()
     }
 
     /// Counts an occurrence of a fault that occurs a limited number of times. Returns false if there is none
     /// left.
-    pub(super) fn occurs(&mut self, times: impl Fn(&ServerFault) -> Option<u32>) -> bool {
-        let mut left = self.faults.iter_mut();
-        let left = left.find(|drawn| times(&drawn.fault).is_some_and(|times| drawn.occurred < times));
-        left.map(|drawn| drawn.occurred += 1).is_some()
+    pub(super) fn consume_fault(&mut self, times: impl Fn(&ServerFault) -> Option<u32>) -> bool {
+        let mut remaining = self.faults.iter_mut();
+        let remaining =
+            remaining.find(|drawn| times(&drawn.fault).is_some_and(|times| drawn.occurred < times));
+        remaining.map(|drawn| drawn.occurred += 1).is_some()
     }
 
     pub(super) fn malformation(&self, action: &str) -> Option<Malformation> {
-        self.fault(action, |fault| match fault {
+        self.find_fault(action, |fault| match fault {
             ServerFault::Malformed(kind) if kind.action().is_none_or(|only| only == action) => Some(*kind),
             _ => None,
         })
     }
 
-    pub(super) fn act(&mut self, action: ServerAction) {
+    pub(super) fn queue_action(&mut self, action: ServerAction) {
         self.actions.push(action);
     }
 
-    pub(super) fn note(&mut self, note: FleetEvent) {
-        self.act(ServerAction::Note(note));
+    pub(super) fn record_event(&mut self, event: FleetEvent) {
+        self.queue_action(ServerAction::Note(event));
     }
 
     pub(super) fn announce(&mut self, kind: EventKind, new_version: Option<&str>, now: WallClock) {
@@ -405,24 +404,24 @@ impl EmulatedServer {
             new_version: new_version.map(str::to_owned),
         };
         let payload = event::encode(&event, EventFormat::CloudEvent);
-        self.act(ServerAction::Publish {
+        self.queue_action(ServerAction::Publish {
             subject: subject::event(kind, component),
             payload,
             delay: Duration::ZERO,
         });
     }
 
-    pub(super) fn enter(&mut self, phase: ServerPhase) {
+    pub(super) fn enter_phase(&mut self, phase: ServerPhase) {
         let before = std::mem::replace(&mut self.record.phase, phase);
         if before != phase {
-            self.note(FleetEvent::Phase(before, phase));
+            self.record_event(FleetEvent::Phase(before, phase));
         }
     }
 
-    pub(super) fn complain(&mut self, text: String) {
+    pub(super) fn record_complaint(&mut self, text: String) {
         self.record.last_error = Some(text);
         self.record.complaints += 1;
-        self.note(FleetEvent::Complaint);
+        self.record_event(FleetEvent::Complaint);
     }
 
     pub(super) fn version(&self) -> &str {
@@ -430,12 +429,10 @@ impl EmulatedServer {
     }
 
     /// The time on the server's clock, which a fault can set wrong.
-    pub(super) fn own_time(&self, now: WallClock) -> WallClock {
-        let offset =
-            self.fault(
-                "",
-                |fault| if let ServerFault::ClockOff(seconds) = fault { Some(*seconds) } else { None },
-            );
+    pub(super) fn skewed_time(&self, now: WallClock) -> WallClock {
+        let offset = self.find_fault("", |fault| {
+            if let ServerFault::ClockOff(seconds) = fault { Some(*seconds) } else { None }
+        });
         now.plus_seconds(offset.unwrap_or(0))
     }
 }

@@ -32,12 +32,12 @@ impl MeshCli {
     }
 
     /// Runs an operator's command and returns its output.
-    pub(super) async fn mesh(&self, arguments: &[&str]) -> Result<String, StageError> {
+    pub(super) async fn output(&self, arguments: &[&str]) -> Result<String, StageError> {
         self.run(arguments, None).await
     }
 
-    /// Like [`Self::mesh`]. Words are separated by spaces; text after ` < ` is the input.
-    pub(super) async fn line(&self, line: &str) -> Result<String, StageError> {
+    /// Like [`Self::output`]. Words are separated by spaces; text after ` < ` is the input.
+    pub(super) async fn run_line(&self, line: &str) -> Result<String, StageError> {
         let (words, input) =
             line.split_once(" < ").map_or((line, None), |(words, input)| (words, Some(input)));
         self.run(&words.split(' ').collect::<Vec<_>>(), input).await
@@ -60,7 +60,7 @@ impl MeshCli {
 
     /// Creates the secret with which machines such as `app[01-10]` may join, and starts them with it.
     pub(super) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
-        let token = Zeroizing::new(self.mesh(&["invite", pattern]).await?);
+        let token = Zeroizing::new(self.output(&["invite", pattern]).await?);
         let names: Vec<_> = pattern.parse().iter().flat_map(NamePattern::names).collect();
         EmulatedMachines::start(&self.dir, &token, &names)
     }

@@ -31,7 +31,7 @@ use crate::stage::free_port;
 /// Number of threads for the machines.
 const THREADS: usize = 4;
 /// Number of machines that join at the same moment on each thread.
-const JOINS: usize = 8;
+const CONCURRENT_JOINS: usize = 8;
 /// The file of the module `app`, in the directory of a machine.
 const APP_FILE: &str = "root/etc/app.conf";
 
@@ -75,7 +75,7 @@ impl EmulatedMachines {
             fs::write(&check, format!("#!/bin/sh\n! grep -q bad \"${{0%/*}}/../{APP_FILE}\"\n"))?;
             fs::set_permissions(&check, Permissions::from_mode(0o755))?;
         }
-        let mut machines = Self::elsewhere(dir, names);
+        let mut machines = Self::in_other_processes(dir, names);
         for directory in machines.directories.iter().filter(|directory| !directory.join("commands").exists())
         {
             fs::create_dir_all(directory.join("commands"))?;
@@ -94,8 +94,7 @@ impl EmulatedMachines {
         Ok(machines)
     }
 
-    /// Watches machines that other processes run.
-    pub(crate) fn elsewhere(dir: &Path, names: &[String]) -> Self {
+    pub(crate) fn in_other_processes(dir: &Path, names: &[String]) -> Self {
         Self {
             directories: names.iter().map(|name| dir.join(name)).collect(),
             stop: watch::Sender::new(()),
@@ -137,7 +136,7 @@ fn has_joined(directory: &Path) -> bool {
 }
 
 async fn run_machines(dir: &Path, all: &[JoinSettings], mut stop: watch::Receiver<()>) {
-    let joins = Semaphore::new(JOINS);
+    let joins = Semaphore::new(CONCURRENT_JOINS);
     let run = async |settings: &JoinSettings| {
         let directory = dir.join(&settings.node);
         if !has_joined(&directory) {
@@ -197,7 +196,7 @@ impl FleetMesh {
             );
         }
         let addresses: Vec<_> = brokers.iter().map(|(port, _)| format!("127.0.0.1:{port}")).collect();
-        cli.mesh(&[&["init", "--broker", &addresses.join(",")], init].concat()).await?;
+        cli.output(&[&["init", "--broker", &addresses.join(",")], init].concat()).await?;
         let mut mesh =
             Self { dir: dir.to_owned(), programs: Programs::default(), brokers, nats: nats.to_owned(), cli };
         for name in ["broker", "serve", "vault"] {
@@ -209,7 +208,7 @@ impl FleetMesh {
     /// Runs a command of `quartermaster-mesh` and returns its output. Words are separated by spaces; text
     /// after ` < ` is its input.
     pub async fn run(&self, line: &str) -> Result<String, StageError> {
-        self.cli.line(line).await
+        self.cli.run_line(line).await
     }
 
     /// Kills the program with this name if it runs, and starts the `broker`, or a command of
@@ -224,7 +223,13 @@ impl FleetMesh {
                     format!("nats-{number}.conf")
                 };
                 self.programs
-                    .own_broker(&self.nats, &self.dir, &file, *port, &["--http_port", &monitor.to_string()])
+                    .start_init_broker(
+                        &self.nats,
+                        &self.dir,
+                        &file,
+                        *port,
+                        &["--http_port", &monitor.to_string()],
+                    )
                     .await?;
             }
             return Ok(());

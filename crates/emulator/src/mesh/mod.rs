@@ -25,8 +25,7 @@ use tokio::process::Command;
 
 use crate::stage::{ChildProcess, StageError, Usage, free_port, start_broker};
 
-/// Time limit for stopping a program.
-const GRACE: Duration = Duration::from_secs(10);
+const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// What the programs of a mesh have in common.
 struct LocalMesh {
@@ -86,10 +85,10 @@ struct Programs(Vec<ChildProcess>);
 
 impl Programs {
     /// Starts the broker with the accounts in `dir/mesh` and additional settings. Returns its port.
-    async fn broker(&mut self, nats: &Path, dir: &Path, more: &str) -> Result<u16, StageError> {
+    async fn start_broker(&mut self, nats: &Path, dir: &Path, extra: &str) -> Result<u16, StageError> {
         let port = free_port()?;
         let config = format!(
-            "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: \"{}\" }}\n{more}include \"mesh/broker.conf\"\n",
+            "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: \"{}\" }}\n{extra}include \"mesh/broker.conf\"\n",
             dir.join("broker").display()
         );
         let file = dir.join("nats.conf");
@@ -101,16 +100,16 @@ impl Programs {
     }
 
     /// Starts the broker with the configuration that `init --broker` has written.
-    async fn own_broker(
+    async fn start_init_broker(
         &mut self,
         nats: &Path,
         dir: &Path,
         file: &str,
         port: u16,
-        more: &[&str],
+        extra: &[&str],
     ) -> Result<(), StageError> {
         let mut command = Command::new(nats);
-        command.arg("--config").arg(dir.join("mesh").join(file)).args(more);
+        command.arg("--config").arg(dir.join("mesh").join(file)).args(extra);
         self.0.push(start_broker(command, dir, port).await?);
         Ok(())
     }
@@ -129,7 +128,7 @@ impl Programs {
     }
 
     /// Starts the vault and waits until its admin socket exists.
-    async fn vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
+    async fn start_vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
         let directory = mesh.dir.join("vault");
         let mut command = mesh.command("vault", &mesh.site.path_of(&Account::Vault));
         command.arg("--store").arg(directory.join("store")).arg("--key-file").arg(directory.join("key"));
@@ -139,7 +138,7 @@ impl Programs {
 
     /// Starts the engine of a machine and waits until its socket exists. `client` is the user that may
     /// connect to it.
-    async fn engine(
+    async fn start_engine(
         &mut self,
         mesh: &LocalMesh,
         machine: &str,
@@ -198,7 +197,7 @@ impl Programs {
 
     async fn stop(&mut self) {
         while let Some(mut program) = self.0.pop() {
-            program.stop(GRACE).await;
+            program.stop(STOP_GRACE).await;
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::emulate::PrepareError;
-use crate::terminal::{complain, interrupted};
+use crate::terminal::{interrupted, report_error};
 
 use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::error::MeshError;
@@ -67,7 +67,7 @@ pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
         runtime.map_err(StageError::setup("the async runtime")).and_then(|runtime| runtime.block_on(command));
-    outcome.unwrap_or_else(|error| complain(&error))
+    outcome.unwrap_or_else(|error| report_error(&error))
 }
 
 /// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it
@@ -97,8 +97,8 @@ pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>)
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
-/// Interval of the lines without a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+/// Only applies without a terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProvisioningProgress {
@@ -148,7 +148,8 @@ impl ProgressView {
             bar.set_message(details);
             return;
         }
-        let due = self.last.is_none_or(|(at, shown)| at.elapsed() >= LINE_EVERY && shown != progress);
+        let due =
+            self.last.is_none_or(|(at, shown)| at.elapsed() >= PROGRESS_LINE_INTERVAL && shown != progress);
         if due {
             self.last = Some((Instant::now(), progress));
             self.say(&format!("{}/{} provisioned, {details}", progress.provisioned, self.servers));
@@ -162,7 +163,7 @@ impl ProgressView {
     }
 }
 
-const LIMIT: Duration = Duration::from_secs(2);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -193,7 +194,7 @@ pub(crate) struct Samples(pub(crate) Vec<MetricSample>);
 impl Samples {
     /// The metrics on a local port; `None` if they aren't available.
     pub(crate) async fn get(port: u16) -> Option<Self> {
-        let text = tokio::time::timeout(LIMIT, http_get(port, "/metrics")).await.ok()?;
+        let text = tokio::time::timeout(SCRAPE_TIMEOUT, http_get(port, "/metrics")).await.ok()?;
         Some(Self::parse(&text.ok()?))
     }
 

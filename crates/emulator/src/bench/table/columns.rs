@@ -48,18 +48,18 @@ fn with_range(ratios: Vec<f64>) -> String {
     format!("{median:.2} ({min:.2} to {max:.2})")
 }
 
-fn ms_for_one(seconds: f64, run: &RunFigures) -> f64 {
+fn ms_per_server(seconds: f64, run: &RunFigures) -> f64 {
     seconds * 1_000.0 / run.servers as f64
 }
 
 pub(super) const RATE: FigureColumn = FigureColumn::new("servers per minute", 0, |run| Some(run.per_minute));
 
-pub(super) const SERVING: FigureColumn =
+pub(super) const TIME_TO_SERVICE: FigureColumn =
     FigureColumn::new("time until all are in service, s", 0, |run| Some(run.serving_s));
 
-/// With that of the helpers.
-pub(super) const PROCESSOR: FigureColumn =
-    FigureColumn::new("CPU time per server, ms", 2, |run| Some(ms_for_one(run.cpu_s(), run)));
+/// Includes the CPU time of the helpers.
+pub(super) const CPU_TIME: FigureColumn =
+    FigureColumn::new("CPU time per server, ms", 2, |run| Some(ms_per_server(run.cpu_s(), run)));
 
 pub(super) const MEMORY: FigureColumn =
     FigureColumn::new("peak memory, MiB", 0, |run| Some(run.provisioner.peak_rss_mib));
@@ -76,8 +76,8 @@ pub(super) const DELIVERED: FigureColumn =
     FigureColumn::new("data delivered per server, kB", 1, |run| run.delivered_kb_per_server);
 
 pub(super) const RENEWAL: [FigureColumn; 8] = [
-    FigureColumn { head: "first provisioning, CPU ms", ..PROCESSOR },
-    FigureColumn::new("renewal, CPU ms", 2, |run| Some(ms_for_one(run.renewal?.cpu_s, run))),
+    FigureColumn { head: "first provisioning, CPU ms", ..CPU_TIME },
+    FigureColumn::new("renewal, CPU ms", 2, |run| Some(ms_per_server(run.renewal?.cpu_s, run))),
     FigureColumn { head: "ratio", decimals: None, value: |run| quotient(run.renewal?.cpu_s, run.cpu_s()) },
     FigureColumn::new("median out of service, s", 1, |run| Some(run.renewal?.median_outage_s)),
     FigureColumn::new("longest out of service, s", 1, |run| Some(run.renewal?.longest_outage_s)),

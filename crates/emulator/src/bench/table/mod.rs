@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use quartermaster_common::exit::Exit;
 
 use self::columns::FigureColumn;
-use self::rows::{FigureRow, FigureTable, Measured};
+use self::rows::{FigureRow, FigureTable, MeasuredProgram};
 use super::report::{MachineInfo, Versions};
-use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, words};
+use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, split_command};
 use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
 
@@ -54,7 +54,7 @@ fn existing_program(path: &str) -> Result<PathBuf, String> {
 
 /// Measures, and prints Markdown.
 pub(crate) fn run(args: &FiguresArgs) -> Exit {
-    match words("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
+    match split_command("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
         Ok(against) => block_on(async {
             let [provisioner, lab] =
                 ["quartermaster", "quartermaster-lab"].map(|name| program(name).map_err(StageError::Program));
@@ -85,18 +85,18 @@ fn print(line: &str) {
 struct MeasuredRow<'a> {
     row: FigureRow,
     programs: BenchPrograms,
-    other: Option<&'a [String]>,
+    other_provisioner: Option<&'a [String]>,
     runs: Vec<RunFigures>,
 }
 
-/// `first` is the text of the first two heads.
-fn print_heads(first: &str, columns: &[FigureColumn]) {
+/// `first` is the text of the first two headings.
+fn print_headings(first: &str, columns: &[FigureColumn]) {
     let heads: Vec<_> = columns.iter().map(|column| column.head).collect();
     print(&format!("| {first} | {} |\n|---|---|{}", heads.join(" | "), "---|".repeat(heads.len())));
 }
 
 fn print_medians(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
-    print_heads("| servers", columns);
+    print_headings("| servers", columns);
     for MeasuredRow { row, runs, .. } in rows {
         let cells: Vec<_> = columns.iter().map(|column| column.cell(runs)).collect();
         print(&format!("| {} | {} | {} |", row.title(), row.setting.servers, cells.join(" | ")));
@@ -114,7 +114,7 @@ fn print_ratios(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
     }
 
     print("");
-    print_heads("median ratio (range) | divided by", columns);
+    print_headings("median ratio (range) | divided by", columns);
     for (measured, base) in pairs {
         let cells: Vec<_> = columns.iter().map(|column| column.ratio(&measured.runs, &base.runs)).collect();
         print(&format!("| {} | {} | {} |", measured.row.title(), base.row.title(), cells.join(" | ")));
@@ -129,7 +129,7 @@ struct Tables {
 impl Tables {
     async fn print(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), StageError> {
         let versions = Versions::of(&self.programs, None);
-        print(&format!("{}\n{}, {}", MachineInfo::here().line(), versions.quartermaster, versions.broker));
+        print(&format!("{}\n{}, {}", MachineInfo::detect().line(), versions.quartermaster, versions.broker));
 
         for table in &args.tables {
             print("");
@@ -147,21 +147,21 @@ impl Tables {
         let mut rows = Vec::new();
         for row in table.rows(args.servers.into()) {
             let current = self.programs.clone();
-            let (programs, other) = match (row.program, args.older.clone(), against) {
-                (Measured::Current, ..) => (current, None),
-                (Measured::Older, Some(provisioner), _) => {
+            let (programs, other_provisioner) = match (row.program, args.older.clone(), against) {
+                (MeasuredProgram::Current, ..) => (current, None),
+                (MeasuredProgram::Older, Some(provisioner), _) => {
                     (BenchPrograms { has_init: true, provisioner, ..current }, None)
                 }
-                (Measured::Choria, _, Some(command)) => (current, Some(command)),
+                (MeasuredProgram::Choria, _, Some(command)) => (current, Some(command)),
                 _ => continue,
             };
-            rows.push(MeasuredRow { row, programs, other, runs: Vec::new() });
+            rows.push(MeasuredRow { row, programs, other_provisioner, runs: Vec::new() });
         }
 
-        // In turns, so that a change in the machine's speed affects all rows alike.
+        // The rows alternate, so that a change in the machine's speed affects all rows alike.
         for _ in 0..args.runs {
-            for MeasuredRow { row, programs, other, runs } in &mut rows {
-                runs.push(self.measure(programs, &row.setting, *other).await?);
+            for MeasuredRow { row, programs, other_provisioner, runs } in &mut rows {
+                runs.push(self.measure(programs, &row.setting, *other_provisioner).await?);
             }
         }
 
@@ -171,21 +171,21 @@ impl Tables {
     }
 
     /// One run. It is an error unless every server comes back and, if we measure Quartermaster rather than
-    /// the `other` provisioner, is configured only once.
+    /// another provisioner, is configured only once.
     async fn measure(
         &mut self,
         programs: &BenchPrograms,
         setting: &BenchSetting,
-        other: Option<&[String]>,
+        other_provisioner: Option<&[String]>,
     ) -> Result<RunFigures, StageError> {
         let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
-        let mut run = BenchRun { programs, setting, other, dir: &dir, view: &mut view };
-        let setup = run.stage(&mut self.children).await?;
+        let mut run = BenchRun { programs, setting, other_provisioner, dir: &dir, view: &mut view };
+        let setup = run.set_up_network(&mut self.children).await?;
         let figures = run.measure(&setup, &mut self.children).await;
         self.children.stop().await;
         self.children = Children::default();
         let figures = figures?;
-        if figures.complete() && (figures.duplicate_configures == 0 || other.is_some()) {
+        if figures.is_complete() && (figures.duplicate_configures == 0 || other_provisioner.is_some()) {
             return Ok(figures);
         }
         let RunFigures { provisioned, servers, duplicate_configures, .. } = figures;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::columns::{
-    DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, PROCESSOR, RATE, RENEWAL, SERVING,
+    CPU_TIME, DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, RATE, RENEWAL, TIME_TO_SERVICE,
 };
 use crate::bench::{BenchSetting, StagingMode};
 
@@ -26,32 +26,32 @@ pub(super) enum FigureTable {
     SlowHelper,
 }
 
-/// The provisioner of a row. Rows of one that wasn't named are left out.
+/// The provisioner of a row. The row is left out if the command line doesn't name that program.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Measured {
+pub(super) enum MeasuredProgram {
     Current,
     Older,
     Choria,
 }
 
 pub(super) struct FigureRow {
-    pub program: Measured,
+    pub program: MeasuredProgram,
     pub name: &'static str,
     pub setting: BenchSetting,
     /// The row by which this one is divided in the table of ratios.
-    pub base: Option<(Measured, &'static str)>,
+    pub base: Option<(MeasuredProgram, &'static str)>,
 }
 
 impl FigureRow {
-    fn against(self, program: Measured, name: &'static str) -> Self {
+    fn divided_by(self, program: MeasuredProgram, name: &'static str) -> Self {
         Self { base: Some((program, name)), ..self }
     }
 
     pub(super) fn title(&self) -> String {
         let program = match self.program {
-            Measured::Current => "Quartermaster",
-            Measured::Older => "older build",
-            Measured::Choria => "Choria Provisioner",
+            MeasuredProgram::Current => "Quartermaster",
+            MeasuredProgram::Older => "older build",
+            MeasuredProgram::Choria => "Choria Provisioner",
         };
         format!("{program}, {}", self.name)
     }
@@ -60,18 +60,18 @@ impl FigureRow {
 impl FigureTable {
     pub(super) const fn columns(self) -> &'static [FigureColumn] {
         match self {
-            Self::Init | Self::Certificates => &[RATE, FAILURES, PROCESSOR, MEMORY],
-            Self::Fleets => &[RATE, PROCESSOR, MEMORY],
-            Self::Instances => &[RATE, PROCESSOR, MEMORY, DELIVERIES, DELIVERED],
-            Self::SlowHelper => &[RATE, PROCESSOR],
+            Self::Init | Self::Certificates => &[RATE, FAILURES, CPU_TIME, MEMORY],
+            Self::Fleets => &[RATE, CPU_TIME, MEMORY],
+            Self::Instances => &[RATE, CPU_TIME, MEMORY, DELIVERIES, DELIVERED],
+            Self::SlowHelper => &[RATE, CPU_TIME],
             Self::Renewal => &RENEWAL,
-            Self::Memory => &[SERVING, PROCESSOR, MEMORY, JOURNAL],
+            Self::Memory => &[TIME_TO_SERVICE, CPU_TIME, MEMORY, JOURNAL],
         }
     }
 
     /// `servers` is the size of the smallest fleet.
     pub(super) fn rows(self, servers: usize) -> Vec<FigureRow> {
-        use Measured::{Choria, Current, Older};
+        use MeasuredProgram::{Choria, Current, Older};
 
         // The settings of `init`, after the canary rollout has raised its limit.
         let init = BenchSetting {
@@ -110,7 +110,7 @@ impl FigureTable {
             large.setting.servers *= 10;
             large
         };
-        // Servers that prove the revision would stay in memory too.
+        // Without `proven`, because the servers that raise the canary limit would stay in memory too.
         let new_instance = |program, name, few_facts| {
             let setting = BenchSetting { servers: 2 * servers, proven: false, few_facts, ..init.clone() };
             FigureRow { program, name, setting, base: None }
@@ -124,16 +124,16 @@ impl FigureTable {
         match self {
             // Rows that are compared run one after the other.
             Self::Init => vec![
-                with_helper(Current, "rules", "rules").against(Older, "rules"),
+                with_helper(Current, "rules", "rules").divided_by(Older, "rules"),
                 with_helper(Older, "rules", "rules"),
-                with_helper(Current, "Python helper, preloaded", "preload").against(Choria, PYTHON),
+                with_helper(Current, "Python helper, preloaded", "preload").divided_by(Choria, PYTHON),
                 with_helper(Choria, PYTHON, "python"),
-                with_helper(Current, PYTHON, "python").against(Choria, PYTHON),
-                with_helper(Current, SHELL, "exec").against(Choria, SHELL),
+                with_helper(Current, PYTHON, "python").divided_by(Choria, PYTHON),
+                with_helper(Current, SHELL, "exec").divided_by(Choria, SHELL),
                 with_helper(Choria, SHELL, "exec"),
             ],
             Self::Certificates => vec![
-                row(Current, "rules and the local CA", &certificates).against(Choria, "`x509.py`"),
+                row(Current, "rules and the local CA", &certificates).divided_by(Choria, "`x509.py`"),
                 row(Older, "rules and the local CA", &certificates),
                 row(Choria, "`x509.py`", &certificates),
             ],
@@ -165,7 +165,7 @@ impl FigureTable {
 }
 
 /// One instance with this setting, and clusters of two and three that are compared with it.
-fn instances(program: Measured, one: &BenchSetting) -> [FigureRow; 3] {
+fn instances(program: MeasuredProgram, one: &BenchSetting) -> [FigureRow; 3] {
     let one = BenchSetting { skips_status: true, ..one.clone() };
     let cluster = |name, instances| {
         let setting = BenchSetting { instances, brokers: 3, ..one.clone() };

@@ -60,49 +60,45 @@ async fn run(args: &NodeBenchArgs) -> Result<Exit, StageError> {
         figures
     }));
     let Some(figures) = measured.await? else { return Ok(Exit::Failure) };
-    Out::stdout().text(&if args.json { figures.as_json() } else { figures.for_people() });
+    Out::stdout().text(&if args.json { figures.as_json() } else { figures.as_text() });
     Ok(Exit::Success)
 }
 
 /// Time limit for applying all modules.
 const APPLY_LIMIT: Duration = Duration::from_mins(10);
 const CHANGE_LIMIT: Duration = Duration::from_secs(20);
-/// Pause before the idle time is measured.
-const CALM: Duration = Duration::from_secs(3);
-/// How often a file is checked for a change.
-const LOOK_EVERY: Duration = Duration::from_micros(200);
-/// How long requests are sent to the vault.
-const ASK_FOR: Duration = Duration::from_secs(5);
-/// Concurrent requests, as many as a client sends.
-const ASK_AT_ONCE: usize = 16;
+const PAUSE_BEFORE_IDLE: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+const VAULT_LOAD_TIME: Duration = Duration::from_secs(5);
+/// As many as a client sends.
+const CONCURRENT_VAULT_REQUESTS: usize = 16;
 
 async fn measure(bench: &BenchMesh, changes: u32, idle: Duration) -> Result<NodeFigures, StageError> {
     let mut figures =
         NodeFigures { modules: bench.size.modules, files: bench.size.files, ..NodeFigures::default() };
     let began = Instant::now();
     let mut client = bench.start_client()?;
-    all_applied(bench, &mut client).await?;
+    wait_until_all_applied(bench, &mut client).await?;
     figures.first_start = began.elapsed();
     client.stop(CHANGE_LIMIT).await;
 
     // The second start finds all files in place.
     let began = Instant::now();
     let mut client = bench.start_client()?;
-    all_applied(bench, &mut client).await?;
+    wait_until_all_applied(bench, &mut client).await?;
     figures.start = began.elapsed();
 
     figures.changes = change_all(bench, &client, changes).await?;
-    idle_time(bench, &client, idle, &mut figures).await?;
-    figures.answers = answers(bench).await?;
+    measure_idle(bench, &client, idle, &mut figures).await?;
+    figures.vault_replies_per_second = measure_vault_rate(bench).await?;
     client.stop(CHANGE_LIMIT).await;
     Ok(figures)
 }
 
-/// Waits until every module is reported as applied.
-async fn all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(), StageError> {
-    let late = "some modules were not applied";
+async fn wait_until_all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(), StageError> {
+    let timeout_message = "some modules were not applied";
     let reports = bench.controller.client().subscribe("prov.applied.>").await;
-    let mut reports = reports.map_err(|_| client.too_late(late, APPLY_LIMIT))?;
+    let mut reports = reports.map_err(|_| client.too_late(timeout_message, APPLY_LIMIT))?;
     let mut applied: BTreeSet<String> = BTreeSet::new();
     let all = usize::try_from(bench.size.modules).unwrap_or(usize::MAX);
     let wait = async {
@@ -117,7 +113,7 @@ async fn all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(),
     };
     tokio::select! {
         done = tokio::time::timeout(APPLY_LIMIT, wait) => {
-            done.map_err(|_| client.too_late(late, APPLY_LIMIT))
+            done.map_err(|_| client.too_late(timeout_message, APPLY_LIMIT))
         }
         error = client.exited() => Err(error),
     }
@@ -139,7 +135,7 @@ async fn change_all(
         let began = Instant::now();
         let file_change = tokio::task::spawn_blocking({
             let value = value.clone();
-            move || look_for(&path, &value, began)
+            move || wait_for_value(&path, &value, began)
         });
         set_config(&bench.configurer, NODE, &module(number), "first", &Json::string(&value)).await?;
         match file_change.await {
@@ -150,25 +146,25 @@ async fn change_all(
     Ok(times)
 }
 
-fn look_for(path: &Path, value: &str, began: Instant) -> Option<Duration> {
+fn wait_for_value(path: &Path, value: &str, began: Instant) -> Option<Duration> {
     let line = format!("value = {value}\n");
     while began.elapsed() < CHANGE_LIMIT {
         if std::fs::read_to_string(path).is_ok_and(|text| text.contains(&line)) {
             return Some(began.elapsed());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     None
 }
 
 /// Measures a time without changes, in which every file is still checked once a minute.
-async fn idle_time(
+async fn measure_idle(
     bench: &BenchMesh,
     client: &ChildProcess,
     idle: Duration,
     figures: &mut NodeFigures,
 ) -> Result<(), StageError> {
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(PAUSE_BEFORE_IDLE).await;
     let used = || {
         let client = client.usage().unwrap_or_default();
         [client, bench.programs.usage("engine-bench"), bench.programs.usage("broker")]
@@ -198,7 +194,7 @@ async fn broker_bytes(port: u16) -> Result<u64, StageError> {
 }
 
 /// Replies of the vault per second. Each is written to the audit log on disk first.
-async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
+async fn measure_vault_rate(bench: &BenchMesh) -> Result<f64, StageError> {
     let connection = bench.connect_as_client().await?;
     let client = VaultClient::new(connection, machine_key(&bench.client_state())?);
     // The registry says where each kind of value comes from. Its default entry tells how to reach the vault.
@@ -213,7 +209,7 @@ async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
         let (client, source, answered) = (&client, &source, &answered);
         async move {
             let mut number = u32::try_from(worker).unwrap_or_default();
-            while began.elapsed() < ASK_FOR {
+            while began.elapsed() < VAULT_LOAD_TIME {
                 number = number.wrapping_add(17) % modules;
                 let Ok(name) = secret(number).parse() else { return };
                 if matches!(
@@ -225,7 +221,7 @@ async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
             }
         }
     };
-    futures::future::join_all((0..ASK_AT_ONCE).map(ask)).await;
+    futures::future::join_all((0..CONCURRENT_VAULT_REQUESTS).map(ask)).await;
     let answered = answered.load(Ordering::Relaxed) as f64;
     Ok(answered / began.elapsed().as_secs_f64())
 }
@@ -254,8 +250,7 @@ struct NodeFigures {
     programs: Vec<ProgramUsage>,
     /// Bytes sent and received by the broker during the idle time.
     bytes: u64,
-    /// Replies of the vault per second.
-    answers: f64,
+    vault_replies_per_second: f64,
 }
 
 impl NodeFigures {
@@ -271,15 +266,15 @@ impl NodeFigures {
         if self.idle.is_zero() { 0.0 } else { 100.0 * cpu.as_secs_f64() / self.idle.as_secs_f64() }
     }
 
-    fn for_people(&self) -> String {
+    fn as_text(&self) -> String {
         let Self { modules, files, changes, .. } = self;
-        let (median, late) = (millis(self.quantile(50)), millis(self.quantile(99)));
+        let (median, p99) = (millis(self.quantile(50)), millis(self.quantile(99)));
         let mut lines = vec![
             format!("{modules} modules with {files} files each"),
             format!("first start until all applied   {:>9.2} s", self.first_start.as_secs_f64()),
             format!("restart until all applied       {:>9.2} s", self.start.as_secs_f64()),
             format!("config change to disk, median   {median:>9.1} ms ({} changes)", changes.len()),
-            format!("config change to disk, p99      {late:>9.1} ms"),
+            format!("config change to disk, p99      {p99:>9.1} ms"),
             format!("config change to disk, maximum  {:>9.1} ms", millis(self.quantile(100))),
         ];
         for program in &self.programs {
@@ -296,7 +291,10 @@ impl NodeFigures {
             self.bytes,
             self.idle.as_secs()
         ));
-        lines.push(format!("vault                           {:>9.0} replies per second", self.answers));
+        lines.push(format!(
+            "vault                           {:>9.0} replies per second",
+            self.vault_replies_per_second
+        ));
         lines.join("\n") + "\n"
     }
 
@@ -323,7 +321,7 @@ impl NodeFigures {
             "idle_seconds": self.idle.as_secs(),
             "idle": programs,
             "idle_bus_bytes": self.bytes,
-            "vault_answers_per_second": self.answers,
+            "vault_answers_per_second": self.vault_replies_per_second,
         });
         format!("{}\n", serde_json::to_string_pretty(&value).unwrap_or_default())
     }
@@ -347,7 +345,7 @@ mod tests {
         assert_eq!(figures.quantile(100), Duration::from_millis(200));
         assert!((figures.percent(Duration::from_millis(600)) - 1.0).abs() < 1e-9);
         assert_eq!(NodeFigures::default().quantile(99), Duration::ZERO);
-        assert!(figures.for_people().contains("198.0 ms"));
+        assert!(figures.as_text().contains("198.0 ms"));
         assert!(figures.as_json().contains("\"change_p99_ms\": 198.0"));
     }
 }

@@ -67,7 +67,7 @@ impl BenchMesh {
         keys.write_broker()?;
         let monitor = free_port()?;
         let mut programs = Programs::default();
-        let port = programs.broker(nats, dir, &format!("http: \"127.0.0.1:{monitor}\"\n")).await?;
+        let port = programs.start_broker(nats, dir, &format!("http: \"127.0.0.1:{monitor}\"\n")).await?;
         let program = program("quartermaster-mesh").map_err(StageError::Program)?;
         let mesh = LocalMesh::open(program, dir, port)?;
         let controller = mesh.connect(&Account::Controller).await?;
@@ -78,14 +78,14 @@ impl BenchMesh {
         register(&controller, &signer, None, true).await?;
 
         write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
-        programs.vault(&mesh).await?;
+        programs.start_vault(&mesh).await?;
         for directory in ["root", "commands"] {
             fs::create_dir_all(dir.join(NODE).join(directory))
                 .map_err(StageError::setup("the machine's directory"))?;
         }
         let user = rustix::process::geteuid().as_raw().to_string();
         let credentials = keys.path_of(&Account::Engine { node: NODE.to_owned() });
-        programs.engine(&mesh, NODE, &credentials, &user, false).await?;
+        programs.start_engine(&mesh, NODE, &credentials, &user, false).await?;
         let bench = Self { size, mesh, monitor, controller, configurer, programs, _dir: temporary };
         bench.fill_vault().await?;
         bench.assign_all(&signer).await?;

@@ -24,7 +24,7 @@ pub(super) struct DemoModule {
     pub(super) name: &'static str,
     /// The machine it is assigned to.
     pub(super) machine: &'static str,
-    declared: Value,
+    declaration: Value,
     templates: &'static [(&'static str, &'static str)],
 }
 
@@ -45,7 +45,7 @@ impl Catalog {
 
     /// Offers the service `sql`. `${consumers:sql}` lists the modules that use it, with their passwords.
     fn db(&self) -> DemoModule {
-        let declared = json!({
+        let declaration = json!({
             "files": [
                 {"path": self.path(DB, "etc/db/db.conf"), "template": "db.conf", "owner-at-runtime": "owned"},
                 {"path": self.path(DB, "etc/db/consumers.json"), "template": "consumers.json", "owner-at-runtime": "owned", "mode": "0600"},
@@ -57,7 +57,7 @@ impl Catalog {
             ("db.conf", "data = ${dir:data}\nlisten = ${port:sql}\n"),
             ("consumers.json", "${consumers:sql}"),
         ];
-        DemoModule { name: "db", machine: DB, declared, templates }
+        DemoModule { name: "db", machine: DB, declaration, templates }
     }
 
     /// Uses the service `sql` (`provisions`), with a password that both sides get (`pair`). `${bound:sql:…}`
@@ -70,7 +70,7 @@ impl Catalog {
         if let (Some(owner), Some(conf)) = (&self.owner, conf.as_object_mut()) {
             conf.insert("owner".to_owned(), owner.as_str().into());
         }
-        let declared = json!({
+        let declaration = json!({
             "files": [
                 conf,
                 {"path": self.path(WEB, "etc/web/site.toml"), "template": "site.toml", "owner-at-runtime": "managed", "managed": {"format": "toml"}, "filters": true},
@@ -93,13 +93,13 @@ impl Catalog {
             ("index.html", "<h1>${config:title}</h1>\n"),
             ("web.sh", "export WEB_PORT=${port:http}\n"),
         ];
-        DemoModule { name: "web", machine: WEB, declared, templates }
+        DemoModule { name: "web", machine: WEB, declaration, templates }
     }
 
     /// The collector. A *collection* joins the `items` of all modules on a machine, each below a comment with
     /// its module's name.
     fn shell(&self) -> DemoModule {
-        let declared = json!({
+        let declaration = json!({
             "files": [
                 {"path": self.path(WEB, "etc/profile.d/mesh.sh"), "template": "mesh.sh", "owner-at-runtime": "owned"},
             ],
@@ -110,7 +110,7 @@ impl Catalog {
             ("mesh.sh", "# For every login; ${HOME} is left as it is.\n${shell:sh:normal}"),
             ("alias.sh", "alias ll='ls -l'\n"),
         ];
-        DemoModule { name: "shell", machine: WEB, declared, templates }
+        DemoModule { name: "shell", machine: WEB, declaration, templates }
     }
 }
 
@@ -119,7 +119,7 @@ impl DemoModule {
     pub(super) fn write(&self, catalog: &Path) -> io::Result<()> {
         let directory = catalog.join(self.name);
         std::fs::create_dir_all(directory.join("templates"))?;
-        std::fs::write(directory.join("module.json"), format!("{:#}\n", self.declared))?;
+        std::fs::write(directory.join("module.json"), format!("{:#}\n", self.declaration))?;
         for (name, text) in self.templates {
             std::fs::write(directory.join("templates").join(name), text)?;
         }
@@ -128,7 +128,7 @@ impl DemoModule {
 }
 
 /// The expected final contents of the collector's file.
-pub(super) const COLLECTED: &str =
+pub(super) const COLLECTOR_FILE_CONTENT: &str =
     "# For every login; ${HOME} is left as it is.\n# shell\nalias ll='ls -l'\n# web\nexport WEB_PORT=8080\n";
 
 #[cfg(test)]

@@ -34,8 +34,8 @@ use crate::stage::{
     ChildProcess, NatsServerArg, StageError, block_on, free_port, until_interrupted, work_dir,
 };
 
-/// Number of log lines to show per program if the demo fails.
-const LAST_LINES: usize = 5;
+/// Per program.
+const LOG_LINES_ON_FAILURE: usize = 5;
 
 /// Arguments of `quartermaster-lab demo-node`.
 #[derive(Debug, Clone, clap::Args)]
@@ -65,8 +65,8 @@ async fn run(args: &NodeDemoArgs) -> Result<Exit, StageError> {
     // The engine doesn't follow symbolic links.
     let dir = fs::canonicalize(dir).map_err(StageError::setup("the directory"))?;
     let mut programs = Programs::default();
-    let outcome = until_interrupted(Box::pin(show(&nats, &dir, &mut programs))).await;
-    let log = programs.tails(LAST_LINES);
+    let outcome = until_interrupted(Box::pin(run_mesh(&nats, &dir, &mut programs))).await;
+    let log = programs.tails(LOG_LINES_ON_FAILURE);
     programs.stop().await;
     let Some(results) = outcome? else { return Ok(Exit::Failure) };
     let text = if args.json {
@@ -85,32 +85,32 @@ async fn run(args: &NodeDemoArgs) -> Result<Exit, StageError> {
     Ok(Exit::Failure)
 }
 
-async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoResults, StageError> {
+async fn run_mesh(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoResults, StageError> {
     let log = ProgressLog::new();
     let system = LocalSystem::detect();
     log.say(&system.describe());
     let mut program = program("quartermaster-mesh").map_err(StageError::Program)?;
     if system.client.is_some() {
-        program = share(dir, &program).map_err(StageError::setup("a copy of quartermaster-mesh"))?;
+        program = share_program(dir, &program).map_err(StageError::setup("a copy of quartermaster-mesh"))?;
     }
     let cli = MeshCli { program: program.clone(), dir: dir.to_owned(), is_quiet: false, log };
     let port = free_port()?;
-    cli.mesh(&["init", "--broker", &format!("127.0.0.1:{port}")]).await?;
+    cli.output(&["init", "--broker", &format!("127.0.0.1:{port}")]).await?;
     log.say("$ nats-server --config mesh/nats.conf &");
-    programs.own_broker(nats, dir, "nats.conf", port, &[]).await?;
+    programs.start_init_broker(nats, dir, "nats.conf", port, &[]).await?;
     for name in ["serve", "vault"] {
         programs.push(cli.start(name, name).await?);
     }
     // A real database would have a program that tells the web app its user and address. The demo does that
     // with the command `bind`, which needs that program's credentials.
-    cli.mesh(&["machine", "add", DB, "--provider", "db"]).await?;
+    cli.output(&["machine", "add", DB, "--provider", "db"]).await?;
     let mesh = LocalMesh::open(program, dir, port)?;
     let connection = mesh.connect(&Account::Controller).await?;
     let reports = ReportLog::subscribe(&connection, log).await?;
 
     for machine in [DB, WEB] {
         fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's directory"))?;
-        let token = zeroize::Zeroizing::new(cli.mesh(&["invite", machine]).await?);
+        let token = zeroize::Zeroizing::new(cli.output(&["invite", machine]).await?);
         cli.run(&["join", "--dir", &format!("{machine}/credentials")], Some(&token)).await?;
         start_machine(programs, &mesh, &system, machine).await?;
         log.say(&format!(
@@ -137,7 +137,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
 
 /// Copies the program into `dir` and lets all users enter it: the clients run as another user, who may have
 /// no access to the place where the program was built. Returns the path of the copy.
-fn share(dir: &Path, program: &Path) -> io::Result<PathBuf> {
+fn share_program(dir: &Path, program: &Path) -> io::Result<PathBuf> {
     umask(Mode::WGRP | Mode::WOTH);
     fs::set_permissions(dir, Permissions::from_mode(0o711))?;
     let copy = dir.join("quartermaster-mesh");
@@ -154,10 +154,10 @@ async fn start_machine(
 ) -> Result<(), StageError> {
     let credentials =
         prepare_machine(mesh, system, machine).map_err(StageError::setup("a machine's directory"))?;
-    let own = rustix::process::geteuid().as_raw().to_string();
-    let user = system.client.as_ref().map_or(&own, |client| &client.name);
+    let own_uid = rustix::process::geteuid().as_raw().to_string();
+    let user = system.client.as_ref().map_or(&own_uid, |client| &client.name);
     programs
-        .engine(
+        .start_engine(
             mesh,
             machine,
             &credentials.with_file_name("engine.creds"),

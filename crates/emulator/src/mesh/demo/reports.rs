@@ -1,7 +1,7 @@
 //! Collects and shows the reports of the demo's machines, so that its steps can wait for them.
 //!
 //! `reports` only grows, so its length marks a position from which a later step can search. A module's state
-//! is that of its latest report. Reports are only collected while `until` runs, and those of `app` are left
+//! is that of its latest report. Reports are only collected while `collect_until` runs, and those of `app` are left
 //! out.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::mesh::cli::ProgressLog;
 use crate::stage::StageError;
 
 /// How often a condition is checked without a new report, because it may also depend on files.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct ReportLog {
     log: ProgressLog,
@@ -39,15 +39,19 @@ impl ReportLog {
     }
 
     /// Collects reports until the condition is met. Returns false if it isn't within the time limit.
-    pub(super) async fn until(&mut self, limit: Duration, mut is_so: impl FnMut(&Self) -> bool) -> bool {
+    pub(super) async fn collect_until(
+        &mut self,
+        limit: Duration,
+        mut condition: impl FnMut(&Self) -> bool,
+    ) -> bool {
         let end = Instant::now() + limit;
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
-        while !is_so(self) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        while !condition(self) {
             tokio::select! {
-                () = tokio::time::sleep_until(end) => return is_so(self),
+                () = tokio::time::sleep_until(end) => return condition(self),
                 _ = ticks.tick() => {}
                 message = self.messages.next() => {
-                    let Some(message) = message else { return is_so(self) };
+                    let Some(message) = message else { return condition(self) };
                     // The rollout of `app` has its own output.
                     if let Ok(report) = Report::read(&message.payload) && report.module != "app" {
                         let (state, what) = (report.outcome.as_str(), summarize(&report));
@@ -76,11 +80,11 @@ impl ReportLog {
 
     /// Kind and name of what the module's latest report says is missing. Values that the machine has not
     /// loaded yet are ignored, because they may exist.
-    pub(super) fn waits_for(&self, module: &str) -> Vec<(&str, &str)> {
+    pub(super) fn missing_values(&self, module: &str) -> Vec<(&str, &str)> {
         match self.latest(module).map(|report| &report.outcome) {
             Some(Outcome::Waiting { waiting }) => {
-                let sure = waiting.iter().filter(|one| one.why != MissingReason::NotLoaded);
-                sure.map(|one| (one.kind.as_str(), one.name.as_str())).collect()
+                let certainly_missing = waiting.iter().filter(|one| one.why != MissingReason::NotLoaded);
+                certainly_missing.map(|one| (one.kind.as_str(), one.name.as_str())).collect()
             }
             _ => Vec::new(),
         }

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::report::Action;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::catalog::{COLLECTED, Catalog, DB, DemoModule, WEB};
+use super::catalog::{COLLECTOR_FILE_CONTENT, Catalog, DB, DemoModule, WEB};
 use super::reports::ReportLog;
 use super::system::WebAppUnit;
 use super::{DemoCheck, DemoFile, DemoResults};
@@ -22,12 +22,10 @@ use crate::mesh::cli::MeshCli;
 use crate::mesh::fleet::{APP, write_app};
 use crate::stage::StageError;
 
-/// Time limit of steps that don't wait for the client's check once a minute.
-const SOON: Duration = Duration::from_secs(40);
-/// Time limit of steps that do.
-const MINUTE: Duration = Duration::from_secs(90);
-/// A manual edit of a managed file.
-const EDIT: &str = "# edited by hand\n";
+/// For steps that don't wait for the client's drift check, which runs once a minute.
+const STEP_TIMEOUT: Duration = Duration::from_secs(40);
+const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(90);
+const MANUAL_EDIT: &str = "# edited by hand\n";
 
 pub(super) struct Demo {
     pub(super) cli: MeshCli,
@@ -53,53 +51,54 @@ impl Demo {
     /// Runs the steps up to the first one that fails.
     pub(super) async fn run(&mut self) -> Result<(), StageError> {
         let modules = self.catalog.modules();
-        self.check(&modules).await?;
+        self.check_catalog(&modules).await?;
         self.assign(&modules).await?;
-        if !self.waits().await {
+        if !self.check_web_app_waits().await {
             return Ok(());
         }
-        let Some(pair) = self.consumer().await else { return Ok(()) };
+        let Some(pair) = self.wait_for_consumer().await else { return Ok(()) };
         let mut secrets = DemoSecrets { admin: random_secret(), session: random_secret(), pair };
-        self.give(&secrets).await?;
+        self.set_missing_values(&secrets).await?;
         let is_applied = self
             .reports
-            .until(SOON, |reports| modules.iter().all(|module| reports.is_applied(module.name)))
+            .collect_until(STEP_TIMEOUT, |reports| {
+                modules.iter().all(|module| reports.is_applied(module.name))
+            })
             .await;
-        self.record("every module is applied", is_applied, "");
-        if !is_applied || !self.holds(&secrets).await {
+        self.record_check("every module is applied", is_applied, "");
+        if !is_applied || !self.check_file_contents(&secrets).await {
             return Ok(());
         }
         let from = self.reports.count();
         let invocation = self.unit.as_ref().and_then(WebAppUnit::invocation);
-        // The edit is only noticed by the check once a minute, so other steps run before `put_back` waits.
-        self.edit();
+        // The edit is only noticed by the check once a minute, so other steps run before `check_edit_reverted` waits.
+        self.edit_by_hand();
         let old = self.rotate(&mut secrets).await?;
         if old.is_none() {
             return Ok(());
         }
         self.stop_bad_secret().await?;
-        self.put_back(from).await;
-        self.was_restarted_once(from, invocation.as_deref()).await;
+        self.check_edit_reverted(from).await;
+        self.check_restarted_once(from, invocation.as_deref()).await;
         self.compare_files(&modules).await?;
         self.search_secrets(&secrets, old.as_ref());
         self.results.is_complete = true;
         Ok(())
     }
 
-    /// Records whether something occurred as expected.
-    fn record(&mut self, what: &'static str, seen: bool, note: &str) {
+    fn record_check(&mut self, what: &'static str, seen: bool, note: &str) {
         let (mark, gap) = (if seen { "seen" } else { "NOT SEEN" }, if note.is_empty() { "" } else { ": " });
         self.cli.log.say(&format!("{mark}: {what}{gap}{note}"));
         self.results.checks.push(DemoCheck { what, seen, note: note.to_owned() });
     }
 
-    async fn check(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
+    async fn check_catalog(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
         let directory = self.cli.dir.join("catalogue");
         for module in modules {
             module.write(&directory).map_err(StageError::setup("the module catalog"))?;
         }
-        let output = self.cli.mesh(&["check", "catalogue"]).await?;
-        self.record("the catalogue is valid", true, output.lines().last().unwrap_or_default());
+        let output = self.cli.output(&["check", "catalogue"]).await?;
+        self.record_check("the catalogue is valid", true, output.lines().last().unwrap_or_default());
         Ok(())
     }
 
@@ -110,14 +109,14 @@ impl Demo {
             let port = if module.name == "db" { "port.sql=5432" } else { "port.http=8080" };
             let mut words = vec!["assign", module.machine, module.name, "--set", port];
             words.extend(["--module", &file, "--templates", &templates]);
-            self.cli.mesh(&words).await?;
+            self.cli.output(&words).await?;
         }
         Ok(())
     }
 
     /// Checks that the web app waits, reports everything that is missing, and writes no files.
-    async fn waits(&mut self) -> bool {
-        let lacks = [
+    async fn check_web_app_waits(&mut self) -> bool {
+        let expected_missing = [
             ("config", "title"),
             ("config", "workers"),
             ("secret", "admin-password"),
@@ -125,45 +124,49 @@ impl Demo {
         ];
         let all_named = self
             .reports
-            .until(SOON, |reports| {
-                let named = reports.waits_for("web");
-                lacks.iter().all(|lack| named.contains(lack))
+            .collect_until(STEP_TIMEOUT, |reports| {
+                let named = reports.missing_values("web");
+                expected_missing.iter().all(|missing| named.contains(missing))
                     && named.iter().any(|(kind, _)| *kind == "bound")
             })
             .await;
         let is_unwritten = !self.catalog.file(WEB, "etc/web/web.conf").exists();
-        self.record("the web app waits and lists everything that is missing", all_named && is_unwritten, "");
+        self.record_check(
+            "the web app waits and lists everything that is missing",
+            all_named && is_unwritten,
+            "",
+        );
         all_named && is_unwritten
     }
 
     /// Waits until the database's file lists its consumer. Returns the consumer's credential.
-    async fn consumer(&mut self) -> Option<Zeroizing<String>> {
+    async fn wait_for_consumer(&mut self) -> Option<Zeroizing<String>> {
         let path = self.catalog.file(DB, "etc/db/consumers.json");
         let mut pair = None;
         self.reports
-            .until(SOON, |reports| {
-                pair = reports.is_applied("db").then(|| credential(&path)).flatten();
+            .collect_until(STEP_TIMEOUT, |reports| {
+                pair = reports.is_applied("db").then(|| consumer_credential(&path)).flatten();
                 pair.is_some()
             })
             .await;
-        self.record("the database has its consumer on the other machine", pair.is_some(), "");
+        self.record_check("the database has its consumer on the other machine", pair.is_some(), "");
         pair
     }
 
     /// Sets the missing values. The last is the binding, which a program beside a real database would set.
-    async fn give(&self, secrets: &DemoSecrets) -> Result<(), StageError> {
-        self.cli.mesh(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
-        self.cli.mesh(&["config", "set", WEB, "web", "workers", "4"]).await?;
+    async fn set_missing_values(&self, secrets: &DemoSecrets) -> Result<(), StageError> {
+        self.cli.output(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
+        self.cli.output(&["config", "set", WEB, "web", "workers", "4"]).await?;
         self.cli.run(&["vault", "set", "own/web/admin-password"], Some(&secrets.admin)).await?;
         self.cli.run(&["vault", "set", "own/web/session-key"], Some(&secrets.session)).await?;
         let entry =
             json!({"state": "bound", "user": "web_web1", "values": {"host": "db1.example", "port": 5432}});
-        self.cli.mesh(&["bind", WEB, "web", "sql", &entry.to_string()]).await?;
+        self.cli.output(&["bind", WEB, "web", "sql", &entry.to_string()]).await?;
         Ok(())
     }
 
     /// Checks that each file has exactly the contents expected from its template and values.
-    async fn holds(&mut self, secrets: &DemoSecrets) -> bool {
+    async fn check_file_contents(&mut self, secrets: &DemoSecrets) -> bool {
         let conf = Zeroizing::new(format!(
             "listen = 8080\nadmin = {}\ndatabase = web_web1:{}@db1.example:5432\n",
             *secrets.admin, *secrets.pair
@@ -174,12 +177,12 @@ impl Demo {
             (WEB, "etc/web/session.key", &secrets.session),
             (WEB, "etc/web/site.toml", "title = \"Our \\\"forge\\\"\"\nworkers = 4\n"),
             (WEB, "var/web/index.html", "<h1>Our \"forge\"</h1>\n"),
-            (WEB, "etc/profile.d/mesh.sh", COLLECTED),
+            (WEB, "etc/profile.d/mesh.sh", COLLECTOR_FILE_CONTENT),
         ];
         let mut wrong = None;
-        let hold = self
+        let all_match = self
             .reports
-            .until(SOON, |_| {
+            .collect_until(STEP_TIMEOUT, |_| {
                 let other = expected.iter().find(|(machine, path, text)| {
                     std::fs::read(self.catalog.file(machine, path)).ok().as_deref() != Some(text.as_bytes())
                 });
@@ -187,41 +190,41 @@ impl Demo {
                 wrong.is_none()
             })
             .await;
-        self.record("every file has the expected content", hold, wrong.unwrap_or("byte for byte"));
-        hold
+        self.record_check("every file has the expected content", all_match, wrong.unwrap_or("byte for byte"));
+        all_match
     }
 
-    fn edit(&self) {
+    fn edit_by_hand(&self) {
         let path = self.catalog.file(WEB, "etc/profile.d/mesh.sh");
-        self.cli.log.say(&format!("$ echo '{}' > {}", EDIT.trim(), path.display()));
+        self.cli.log.say(&format!("$ echo '{}' > {}", MANUAL_EDIT.trim(), path.display()));
         // If this fails, the step that expects the revert fails.
-        let _ = std::fs::write(path, EDIT);
+        let _ = std::fs::write(path, MANUAL_EDIT);
     }
 
     /// Rotates the web app's password. Returns the old one when the new one is in its file.
     async fn rotate(&mut self, secrets: &mut DemoSecrets) -> Result<Option<Zeroizing<String>>, StageError> {
-        let before = self.others();
+        let before = self.unrelated_file_stamps();
         self.cli.run(&["vault", "rotate", "own/web/admin-password"], None).await?;
         let path = self.catalog.file(WEB, "etc/web/web.conf");
         let mut new = None;
-        let is_there = self
+        let has_new_password = self
             .reports
-            .until(SOON, |_| {
-                new = admin(&path).filter(|found| **found != *secrets.admin);
+            .collect_until(STEP_TIMEOUT, |_| {
+                new = admin_password(&path).filter(|found| **found != *secrets.admin);
                 new.is_some()
             })
             .await;
-        let is_alone = before == self.others();
-        self.record(
+        let are_others_untouched = before == self.unrelated_file_stamps();
+        self.record_check(
             "a rotated secret reached its file",
-            is_there && is_alone,
-            if is_alone { "no other file was touched" } else { "another file was touched" },
+            has_new_password && are_others_untouched,
+            if are_others_untouched { "no other file was touched" } else { "another file was touched" },
         );
         Ok(new.map(|new| std::mem::replace(&mut secrets.admin, new)))
     }
 
     /// Inode and modification time of the files that this rotation doesn't affect.
-    fn others(&self) -> Vec<Option<(u64, i64, i64)>> {
+    fn unrelated_file_stamps(&self) -> Vec<Option<(u64, i64, i64)>> {
         let files = [
             (WEB, "etc/web/session.key"),
             (WEB, "etc/web/site.toml"),
@@ -244,16 +247,17 @@ impl Demo {
         for line in
             ["group add apps app[01-10]", "vault set own/app/password < good", &format!("assign @apps {APP}")]
         {
-            self.cli.line(line).await?;
+            self.cli.run_line(line).await?;
         }
         let machines = self.cli.machines("app[01-10]").await?;
-        let have_joined = self.reports.until(MINUTE, |_| machines.count("good") == 10).await;
-        self.record("ten more machines joined and got their group's module", have_joined, "");
+        let have_joined =
+            self.reports.collect_until(DRIFT_CHECK_TIMEOUT, |_| machines.count("good") == 10).await;
+        self.record_check("ten more machines joined and got their group's module", have_joined, "");
         let began = SystemTime::now();
-        self.cli.line("vault set own/app/password < bad").await?;
+        self.cli.run_line("vault set own/app/password < bad").await?;
         // The command fails if the change is rolled back, which is what should happen here.
-        let Err(StageError::Ended { log, .. }) = self.cli.line("rollout status app --watch").await else {
-            self.record("a bad secret was rolled back", false, "");
+        let Err(StageError::Ended { log, .. }) = self.cli.run_line("rollout status app --watch").await else {
+            self.record_check("a bad secret was rolled back", false, "");
             return Ok(());
         };
         for line in log {
@@ -261,7 +265,7 @@ impl Demo {
         }
         let reached = machines.written_after(began).len();
         let is_stopped = (1..=2).contains(&reached) && machines.count("good") == 10;
-        self.record(
+        self.record_check(
             "a bad secret was rolled back",
             is_stopped,
             &format!("the secret reached {reached} of 10 machines"),
@@ -270,39 +274,40 @@ impl Demo {
     }
 
     /// Waits until the client has reverted the edit. Only the reports from the index `from` on count.
-    async fn put_back(&mut self, from: usize) {
+    async fn check_edit_reverted(&mut self, from: usize) {
         self.cli.log.say("waiting for the next check for configuration drift, which runs every minute");
         let path = self.catalog.file(WEB, "etc/profile.d/mesh.sh");
         let name = path.to_string_lossy().into_owned();
-        let is_back = self
+        let is_reverted = self
             .reports
-            .until(MINUTE, |reports| {
+            .collect_until(DRIFT_CHECK_TIMEOUT, |reports| {
                 reports.was_done(&name, Action::Restored, from)
-                    && std::fs::read_to_string(&path).is_ok_and(|text| text == COLLECTED)
+                    && std::fs::read_to_string(&path).is_ok_and(|text| text == COLLECTOR_FILE_CONTENT)
             })
             .await;
-        self.record("a manual edit was reverted", is_back, "");
+        self.record_check("a manual edit was reverted", is_reverted, "");
     }
 
     /// Checks that the web app was notified once: the command writes a line, systemd restarts the unit.
     /// `before` is the unit's invocation ID before the rotation, which changes with each start.
-    async fn was_restarted_once(&mut self, from: usize, before: Option<&str>) {
-        self.reports.until(SOON, |reports| reports.programs_notified("web", from) > 0).await;
+    async fn check_restarted_once(&mut self, from: usize, before: Option<&str>) {
+        self.reports.collect_until(STEP_TIMEOUT, |reports| reports.programs_notified("web", from) > 0).await;
         let (note, is_once) = if let Some(unit) = &self.unit {
             let now = unit.invocation();
             let is_restarted = now.is_some() && now.as_deref() != before;
             let is_reported_once = self.reports.programs_notified("web", from) == 1;
             (format!("{} was restarted", unit.name), is_restarted && is_reported_once)
         } else {
-            let told = std::fs::read_to_string(self.cli.dir.join(WEB).join("told")).unwrap_or_default();
+            let notifications =
+                std::fs::read_to_string(self.cli.dir.join(WEB).join("told")).unwrap_or_default();
             // Once for the first writing, once for the rotation. The lines are counted, and not the reports,
             // because a later report can replace the one with the notification before it is seen.
             (
-                format!("notified {} times, including the first write", told.lines().count()),
-                told.lines().count() == 2,
+                format!("notified {} times, including the first write", notifications.lines().count()),
+                notifications.lines().count() == 2,
             )
         };
-        self.record("the web app was restarted once", is_once, &note);
+        self.record_check("the web app was restarted once", is_once, &note);
     }
 
     /// Records each file with its last action, its digest, and whether the file on disk has this digest.
@@ -337,19 +342,19 @@ impl Demo {
             (secrets.pair.as_bytes(), vec![conf, file(DB, "etc/db/consumers.json")]),
         ];
         wanted.extend(old.map(|old| (old.as_bytes(), Vec::new())));
-        let (is_safe, note) = match search(&self.cli.dir, &wanted) {
+        let (is_safe, note) = match find_leak(&self.cli.dir, &wanted) {
             Ok((files, None)) => (true, format!("searched {files} files for {} secrets", wanted.len())),
             Ok((_, Some(path))) => (false, path.display().to_string()),
             Err(error) => (false, error.to_string()),
         };
-        self.record("secrets are only in their files", is_safe, &note);
+        self.record_check("secrets are only in their files", is_safe, &note);
     }
 }
 
 /// Searches all files below a directory: buckets, streams, logs, state, audit logs and the machines' files.
 /// `wanted` are secrets with the files that may contain them. Returns the number of files, and the first one
 /// that contains a secret but shouldn't. The demo's copy of the program `quartermaster-mesh` is skipped.
-fn search(directory: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize, Option<PathBuf>)> {
+fn find_leak(directory: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize, Option<PathBuf>)> {
     let (mut files, mut leak) = (0, None);
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -374,17 +379,16 @@ fn search(directory: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usi
 }
 
 /// The credential of the only consumer.
-fn credential(path: &Path) -> Option<Zeroizing<String>> {
+fn consumer_credential(path: &Path) -> Option<Zeroizing<String>> {
     let text = std::fs::read(path).map(Zeroizing::new).ok()?;
     let list: Vec<Value> = serde_json::from_slice(&text).ok()?;
     let [one] = list.as_slice() else { return None };
-    let is_it = one.get("consumer")? == WEB && one.get("module")? == "web";
-    let value = one.get("value")?.as_str().filter(|value| is_it && !value.is_empty())?;
+    let is_web_app = one.get("consumer")? == WEB && one.get("module")? == "web";
+    let value = one.get("value")?.as_str().filter(|value| is_web_app && !value.is_empty())?;
     Some(Zeroizing::new(value.to_owned()))
 }
 
-/// The password in the web app's file.
-fn admin(path: &Path) -> Option<Zeroizing<String>> {
+fn admin_password(path: &Path) -> Option<Zeroizing<String>> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("admin = "))?;
     Some(Zeroizing::new(line.to_owned()))
@@ -401,7 +405,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("sub")).unwrap();
         std::fs::write(&own, "password = s3cr3t").unwrap();
         std::fs::write(&other, "nothing").unwrap();
-        let look = || search(dir.path(), &[(b"s3cr3t", vec![own.clone()])]).unwrap();
+        let look = || find_leak(dir.path(), &[(b"s3cr3t", vec![own.clone()])]).unwrap();
         assert_eq!(look(), (2, None));
         std::fs::write(&other, "it said s3cr3t!").unwrap();
         assert_eq!(look().1, Some(other));

@@ -20,14 +20,14 @@ use crate::mesh::cli::ProgressLog;
 use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
 use crate::stage::{ChildProcess, StageError, Usage};
 
-/// Number of machines in one process, so that it needs no more than about 10,000 open files.
-const PER_PROCESS: usize = 1_000;
+/// A process should need no more than about 10,000 open files.
+const MACHINES_PER_PROCESS: usize = 1_000;
 /// Number of modules, of all its machines together, that one process starts with.
 const MODULES_PER_PROCESS: usize = 4_000;
 const PROGRAMS: [&str; 4] = ["broker", "vault", "serve", "machines"];
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The machines have finished their work when they have stored nothing in the broker for this long.
-const SETTLED: Duration = Duration::from_secs(1);
+const QUIET_TIME: Duration = Duration::from_secs(1);
 /// After a write, `serve` reads the entries of the module again to compare them with the state. It may
 /// defer that for a minute, and for a millisecond more for each entry. These times have a margin.
 const COMPARED_WITHIN: Duration = Duration::from_secs(70);
@@ -35,11 +35,11 @@ const COMPARED_WITHIN_PER_ENTRY: Duration = Duration::from_millis(2);
 /// `status` is repeated, because the kernel counts CPU time in steps of 10 ms.
 const STATUS_RUNS: u32 = 3;
 /// A broker's page about its streams, and two counters of each stream on it.
-const STREAMS: &str = "/jsz?accounts=true&streams=true";
+const STREAMS_PAGE: &str = "/jsz?accounts=true&streams=true";
 const LAST_SEQUENCE: &str = "/state/last_seq";
 const CONSUMERS: &str = "/state/consumer_count";
 /// A broker's page about the connections that were closed last, and the names of an operator's connections.
-const CLOSED_CONNECTIONS: &str = "/connz?state=closed&sort=stop&limit=100";
+const CLOSED_CONNECTIONS_PAGE: &str = "/connz?state=closed&sort=stop&limit=100";
 const COMMAND_CONNECTIONS: [&str; 2] = ["quartermaster mesh-service", "quartermaster mesh-state"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -61,7 +61,7 @@ pub(super) enum MeshPhase {
 }
 
 /// Seconds of CPU time by program.
-type ProcessorTimes = Vec<(&'static str, f64)>;
+type CpuTimes = Vec<(&'static str, f64)>;
 
 pub(super) struct Measurement<'a> {
     mesh: FleetMesh,
@@ -70,9 +70,9 @@ pub(super) struct Measurement<'a> {
     run: &'a mut MeshRun,
     log: ProgressLog,
     /// The phase whose CPU time is being counted, and the times at its start.
-    counted: Option<(&'static str, ProcessorTimes)>,
-    /// The machines with a `title` of their own, which a change for the group doesn't reach.
-    singled_out: Vec<String>,
+    current_phase: Option<(&'static str, CpuTimes)>,
+    /// A change for the group doesn't reach these machines.
+    machines_with_own_title: Vec<String>,
     changes: u32,
 }
 
@@ -81,7 +81,16 @@ impl<'a> Measurement<'a> {
         let names = (1..=size.machines).map(|number| format!("web{number}")).collect();
         let log = ProgressLog::new();
         log.say(&format!("{} machines", run.title()));
-        Self { mesh, size, names, run, log, counted: None, singled_out: Vec::new(), changes: 0 }
+        Self {
+            mesh,
+            size,
+            names,
+            run,
+            log,
+            current_phase: None,
+            machines_with_own_title: Vec::new(),
+            changes: 0,
+        }
     }
 
     pub(crate) async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), StageError> {
@@ -105,16 +114,19 @@ impl<'a> Measurement<'a> {
     /// Adds the last figures and stops all programs. Those of an unfinished phase get other names, so that
     /// they are not compared with complete ones.
     pub(super) async fn finish(mut self, failure: Option<String>) {
-        let mark = if failure.is_some() { "unfinished " } else { "" };
+        let prefix = if failure.is_some() { "unfinished " } else { "" };
         if let Some(why) = &failure {
             self.log.say(why);
-            self.add("unfinished: machines that have joined", self.machines(&self.names).joined() as f64);
-            self.stop_counting(mark, 1);
+            self.add_figure(
+                "unfinished: machines that have joined",
+                self.machines(&self.names).joined() as f64,
+            );
+            self.stop_counting(prefix, 1);
         }
 
         for name in PROGRAMS {
             let kib: u64 = self.mesh.programs.usages(name).filter_map(|usage| usage.peak_kib).sum();
-            self.add(&format!("{mark}peak memory of {name}, MiB"), kib as f64 / 1024.0);
+            self.add_figure(&format!("{prefix}peak memory of {name}, MiB"), kib as f64 / 1024.0);
         }
         self.run.unfinished = failure;
 
@@ -131,80 +143,82 @@ impl<'a> Measurement<'a> {
         let began = Instant::now();
         for line in ["status --fail-on services", "vault list --json"] {
             while self.mesh.run(line).await.is_err() && began.elapsed() < Duration::from_mins(1) {
-                sleep(2 * LOOK_EVERY).await;
+                sleep(2 * POLL_INTERVAL).await;
             }
         }
         self.mesh.run("vault set own/app/password < good").await?;
 
         let began = self.start_counting("assign");
         self.mesh.run("apply declared --now").await?;
-        self.add("assign to the group, s", began.elapsed().as_secs_f64());
-        self.settle().await;
+        self.add_figure("assign to the group, s", began.elapsed().as_secs_f64());
+        self.wait_until_quiet().await;
         self.stop_counting("", 1);
         Ok(())
     }
 
-    /// Starts the machines from `web1`, each process when the earlier ones have their files.
+    /// Starts the machines in waves of one process. A wave starts when the earlier machines have their files.
     async fn join(&mut self, lab: &Path) -> Result<(), StageError> {
         let token = self.mesh.run(&format!("invite web[1-{}]", self.size.machines)).await?;
         std::fs::write(self.mesh.dir.join(INVITATION), token).map_err(StageError::setup("the invitation"))?;
         let sent = self.traffic().await;
         let began = self.start_counting("join");
 
-        let wave = PER_PROCESS.min(MODULES_PER_PROCESS / self.size.modules);
+        let wave = MACHINES_PER_PROCESS.min(MODULES_PER_PROCESS / self.size.modules);
         let mut joined = Duration::ZERO;
-        for (first, some) in (1_usize..).step_by(wave).zip(self.names.chunks(wave)) {
-            let pattern = format!("web[{first}-{}]", first + some.len() - 1);
+        for (first, wave_names) in (1_usize..).step_by(wave).zip(self.names.chunks(wave)) {
+            let pattern = format!("web[{first}-{}]", first + wave_names.len() - 1);
             let mut command = Command::new(lab);
             command.args(["bench-mesh", "--run-machines", &pattern]).current_dir(&self.mesh.dir);
             self.mesh.programs.push(ChildProcess::start("machines", command, &self.mesh.dir, false)?);
 
-            let machines = self.machines(some);
-            until(|| machines.joined() == some.len()).await;
+            let machines = self.machines(wave_names);
+            poll_until(|| machines.joined() == wave_names.len()).await;
             joined = began.elapsed();
-            wait_for(machines.directories.iter().flat_map(|directory| self.size.first_files(directory)))
-                .await;
+            wait_for_files(
+                machines.directories.iter().flat_map(|directory| self.size.initial_files(directory)),
+            )
+            .await;
         }
-        self.add("all have joined, s", joined.as_secs_f64());
-        self.add("all have their file, s", began.elapsed().as_secs_f64());
+        self.add_figure("all have joined, s", joined.as_secs_f64());
+        self.add_figure("all have their file, s", began.elapsed().as_secs_f64());
         let sent = self.traffic().await - sent;
-        self.add("traffic until then, MB", sent / 1e6);
+        self.add_figure("traffic until then, MB", sent / 1e6);
 
-        self.settle().await;
+        self.wait_until_quiet().await;
         self.stop_counting("", 1);
         // These are JetStream consumers.
         let consumers = self.mesh.broker_figure("/jsz", "consumers").await;
-        self.add("consumers", consumers);
+        self.add_figure("consumers", consumers);
         Ok(())
     }
 
     async fn change_all(&mut self) -> Result<(), StageError> {
         self.start_counting("change");
         let seconds = self.change_group().await?;
-        self.add("config value to all files, without a rollout, s", seconds);
+        self.add_figure("config value to all files, without a rollout, s", seconds);
 
-        self.settle().await;
+        self.wait_until_quiet().await;
         self.stop_counting("", 1);
         Ok(())
     }
 
     /// Takes the medians of nine changes, each for a single machine.
     async fn change_one(&mut self) -> Result<(), StageError> {
-        self.singled_out = self.names.iter().cycle().take(9).cloned().collect();
+        self.machines_with_own_title = self.names.iter().cycle().take(9).cloned().collect();
         let mut times = Vec::new();
         let mut messages = Vec::new();
-        for name in self.singled_out.clone() {
-            let before = self.closed_commands().await;
+        for name in self.machines_with_own_title.clone() {
+            let before = self.messages_of_ended_commands().await;
             times.push(self.change(&name, std::slice::from_ref(&name)).await?);
-            self.settle().await;
+            self.wait_until_quiet().await;
 
-            let mut closed = self.closed_commands().await;
+            let mut closed = self.messages_of_ended_commands().await;
             closed.retain(|connection, _| !before.contains_key(connection));
             messages.push(closed.into_values().sum());
         }
 
-        self.add("config value to one file, median, ms", median(times) * 1e3);
-        self.add("config value to one file, messages of the command", median(messages));
+        self.add_figure("config value to one file, median, ms", median(times) * 1e3);
+        self.add_figure("config value to one file, messages of the command", median(messages));
         Ok(())
     }
 
@@ -212,16 +226,16 @@ impl<'a> Measurement<'a> {
         let sent = self.traffic().await;
         self.wait_for_comparisons().await;
         let sent = self.traffic().await - sent;
-        self.add("traffic until the mesh has settled, MB", sent / 1e6);
+        self.add_figure("traffic until the mesh has settled, MB", sent / 1e6);
 
         let sent = self.traffic().await;
-        let before = self.processor_times();
+        let before = self.cpu_times();
         sleep(Duration::from_secs(seconds.into())).await;
 
         let sent = self.traffic().await - sent;
-        self.add("idle traffic, kB/s", sent / 1e3 / f64::from(seconds));
-        for (name, used) in self.used_since(&before).into_iter().take(PROGRAMS.len()) {
-            self.add(&format!("idle {name}, % of a core"), used * 100.0 / f64::from(seconds));
+        self.add_figure("idle traffic, kB/s", sent / 1e3 / f64::from(seconds));
+        for (name, used) in self.cpu_used_since(&before).into_iter().take(PROGRAMS.len()) {
+            self.add_figure(&format!("idle {name}, % of a core"), used * 100.0 / f64::from(seconds));
         }
     }
 
@@ -232,8 +246,8 @@ impl<'a> Measurement<'a> {
             fewest = fewest.min(self.applied_machines().await?);
         }
 
-        self.add("status, s", (began.elapsed() / STATUS_RUNS).as_secs_f64());
-        self.add("status: machines that are applied", fewest as f64);
+        self.add_figure("status, s", (began.elapsed() / STATUS_RUNS).as_secs_f64());
+        self.add_figure("status: machines that are applied", fewest as f64);
         self.stop_counting("", STATUS_RUNS);
         Ok(())
     }
@@ -245,11 +259,11 @@ impl<'a> Measurement<'a> {
         let began = SystemTime::now();
 
         self.mesh.run("vault set own/app/password < bad").await?;
-        until(|| !machines.written_after(began).is_empty()).await;
-        until(|| machines.files() == before).await;
+        poll_until(|| !machines.written_after(began).is_empty()).await;
+        poll_until(|| machines.files() == before).await;
 
-        self.add("bad secret: all are restored, s", began.elapsed().unwrap_or_default().as_secs_f64());
-        self.add("bad secret: machines reached", machines.written_after(began).len() as f64);
+        self.add_figure("bad secret: all are restored, s", began.elapsed().unwrap_or_default().as_secs_f64());
+        self.add_figure("bad secret: machines reached", machines.written_after(began).len() as f64);
         Ok(())
     }
 
@@ -265,18 +279,18 @@ impl<'a> Measurement<'a> {
         while !self.applied_machines().await.is_ok_and(|applied| applied == self.size.machines) {
             sleep(Duration::from_secs(3)).await;
         }
-        self.add("stall: all are applied again, s", began.elapsed().as_secs_f64());
+        self.add_figure("stall: all are applied again, s", began.elapsed().as_secs_f64());
 
         self.change_group().await?;
-        self.add("stall: all have a later change, s", began.elapsed().as_secs_f64());
-        self.settle().await;
+        self.add_figure("stall: all have a later change, s", began.elapsed().as_secs_f64());
+        self.wait_until_quiet().await;
         self.stop_counting("", 1);
         Ok(())
     }
 
     async fn change_group(&mut self) -> Result<f64, StageError> {
         let reached: Vec<_> =
-            self.names.iter().filter(|name| !self.singled_out.contains(name)).cloned().collect();
+            self.names.iter().filter(|name| !self.machines_with_own_title.contains(name)).cloned().collect();
         self.change("@web", &reached).await
     }
 
@@ -288,7 +302,8 @@ impl<'a> Measurement<'a> {
 
         let began = SystemTime::now();
         self.mesh.run(&format!("config set {target} app title {title} --now")).await?;
-        wait_for(machines.directories.iter().map(|directory| self.size.app_file(directory, &title))).await;
+        wait_for_files(machines.directories.iter().map(|directory| self.size.app_file(directory, &title)))
+            .await;
 
         let last = machines.written_after(began).pop().and_then(|last| last.duration_since(began).ok());
         Ok(last.map_or(f64::NAN, |time| time.as_secs_f64()))
@@ -302,14 +317,14 @@ impl<'a> Measurement<'a> {
 
     /// Waits for what follows the files, such as the machines' reports, so that it counts for the right
     /// phase.
-    async fn settle(&self) {
+    async fn wait_until_quiet(&self) {
         let mut last = None;
         loop {
-            let stored = bucket_sum(&self.mesh.broker_page(STREAMS).await, LAST_SEQUENCE);
+            let stored = bucket_sum(&self.mesh.broker_page(STREAMS_PAGE).await, LAST_SEQUENCE);
             if last.replace(stored) == Some(stored) {
                 return;
             }
-            sleep(SETTLED).await;
+            sleep(QUIET_TIME).await;
         }
     }
 
@@ -323,18 +338,18 @@ impl<'a> Measurement<'a> {
         let mut last = None;
         let mut quiet_since = Instant::now();
         while quiet_since.elapsed() < needed {
-            let page = self.mesh.broker_page(STREAMS).await;
+            let page = self.mesh.broker_page(STREAMS_PAGE).await;
             let counters = [LAST_SEQUENCE, CONSUMERS].map(|counter| bucket_sum(&page, counter));
             let has_changed = last.replace(counters) != Some(counters);
             if has_changed || page.is_null() {
                 quiet_since = Instant::now();
             }
-            sleep(SETTLED).await;
+            sleep(QUIET_TIME).await;
         }
     }
 
     fn machines(&self, names: &[String]) -> EmulatedMachines {
-        EmulatedMachines::elsewhere(&self.mesh.dir, names)
+        EmulatedMachines::in_other_processes(&self.mesh.dir, names)
     }
 
     /// Bytes of messages from and to the brokers so far, without the protocol's overhead.
@@ -345,9 +360,9 @@ impl<'a> Measurement<'a> {
 
     /// The messages from and to each connection of the commands that have ended, by broker and ID. Unlike the
     /// brokers' totals, they don't include the periodic status polls of `serve`, which stays connected.
-    async fn closed_commands(&self) -> BTreeMap<(usize, Option<u64>), f64> {
+    async fn messages_of_ended_commands(&self) -> BTreeMap<(usize, Option<u64>), f64> {
         let mut messages = BTreeMap::new();
-        for (broker, page) in self.mesh.broker_pages(CLOSED_CONNECTIONS).await.iter().enumerate() {
+        for (broker, page) in self.mesh.broker_pages(CLOSED_CONNECTIONS_PAGE).await.iter().enumerate() {
             for connection in page.get("connections").and_then(Value::as_array).into_iter().flatten() {
                 let name = connection.get("name").and_then(Value::as_str).unwrap_or_default();
                 if COMMAND_CONNECTIONS.contains(&name) {
@@ -360,7 +375,7 @@ impl<'a> Measurement<'a> {
         messages
     }
 
-    fn processor_times(&self) -> ProcessorTimes {
+    fn cpu_times(&self) -> CpuTimes {
         let of =
             |name: &str| self.mesh.programs.usages(name).map(|usage| usage.cpu.as_secs_f64()).sum::<f64>();
         let mut times = PROGRAMS.map(|name| (name, of(name))).to_vec();
@@ -372,31 +387,34 @@ impl<'a> Measurement<'a> {
         times
     }
 
-    fn used_since(&self, before: &[(&str, f64)]) -> ProcessorTimes {
-        let pairs = self.processor_times().into_iter().zip(before);
+    fn cpu_used_since(&self, before: &[(&str, f64)]) -> CpuTimes {
+        let pairs = self.cpu_times().into_iter().zip(before);
         pairs.map(|((name, now), (_, earlier))| (name, now - earlier)).collect()
     }
 
     fn start_counting(&mut self, phase: &'static str) -> Instant {
-        self.counted = Some((phase, self.processor_times()));
+        self.current_phase = Some((phase, self.cpu_times()));
         Instant::now()
     }
 
-    /// Adds the CPU times of the phase, for one of its `repeats`. `mark` is a prefix for their names.
-    fn stop_counting(&mut self, mark: &str, repeats: u32) {
-        let Some((phase, before)) = self.counted.take() else { return };
-        for (name, used) in self.used_since(&before) {
-            self.add(&format!("{mark}{phase}: processor time of {name}, s"), used / f64::from(repeats));
+    /// Adds the CPU times of the phase, divided by `repeats`.
+    fn stop_counting(&mut self, prefix: &str, repeats: u32) {
+        let Some((phase, before)) = self.current_phase.take() else { return };
+        for (name, used) in self.cpu_used_since(&before) {
+            self.add_figure(
+                &format!("{prefix}{phase}: processor time of {name}, s"),
+                used / f64::from(repeats),
+            );
         }
     }
 
-    fn add(&mut self, what: &str, measured: f64) {
+    fn add_figure(&mut self, what: &str, measured: f64) {
         self.log.say(&format!("{what}: {}", cell(Some(measured))));
         self.run.figures.push((what.to_owned(), measured));
     }
 }
 
-/// The sum of a counter for the buckets with messages from and for machines, from a broker's page [`STREAMS`].
+/// The sum of a counter for the buckets with messages from and for machines, from a broker's page [`STREAMS_PAGE`].
 fn bucket_sum(page: &Value, counter: &str) -> u64 {
     let accounts = page.get("account_details").and_then(Value::as_array).into_iter().flatten();
     let streams = accounts.filter_map(|account| account.get("stream_detail")?.as_array()).flatten();
@@ -412,17 +430,17 @@ fn median(mut figures: Vec<f64>) -> f64 {
     figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// Waits five times as long as each look takes, to leave the cores to the mesh.
-async fn until(is_done: impl Fn() -> bool) {
-    let mut looked = Instant::now();
+/// Waits five times as long as each check takes, to leave the cores to the mesh.
+async fn poll_until(is_done: impl Fn() -> bool) {
+    let mut check_started = Instant::now();
     while !is_done() {
-        sleep((5 * looked.elapsed()).clamp(LOOK_EVERY, Duration::from_secs(2))).await;
-        looked = Instant::now();
+        sleep((5 * check_started.elapsed()).clamp(POLL_INTERVAL, Duration::from_secs(2))).await;
+        check_started = Instant::now();
     }
 }
 
-async fn wait_for(files: impl Iterator<Item = ExpectedFile>) {
+async fn wait_for_files(files: impl Iterator<Item = ExpectedFile>) {
     for (path, content) in files {
-        until(|| std::fs::read_to_string(&path).is_ok_and(|found| found == content)).await;
+        poll_until(|| std::fs::read_to_string(&path).is_ok_and(|found| found == content)).await;
     }
 }

@@ -30,14 +30,14 @@ impl MeshRun {
         self.figures.iter().find(|(name, _)| name == what).map(|(_, measured)| *measured)
     }
 
-    /// The run of the same build with fewer machines.
-    fn smaller<'a>(&self, runs: &'a [Self]) -> Option<&'a Self> {
+    /// Only runs of the same build are compared.
+    fn run_with_fewer_machines<'a>(&self, runs: &'a [Self]) -> Option<&'a Self> {
         runs.iter().find(|run| run.build == self.build && run.machines < self.machines)
     }
 
     /// How many times larger a figure is than in the run with fewer machines.
     fn growth(&self, runs: &[Self], what: &str) -> Option<f64> {
-        let factor = self.figure(what)? / self.smaller(runs)?.figure(what)?;
+        let factor = self.figure(what)? / self.run_with_fewer_machines(runs)?.figure(what)?;
         factor.is_finite().then_some(factor)
     }
 }
@@ -64,7 +64,7 @@ pub(super) fn as_table(runs: &[MeshRun]) -> String {
     let mut titles = vec!["what".to_owned()];
     for run in runs {
         titles.push(if runs.len() == 1 { "measured".to_owned() } else { run.title() });
-        titles.extend(run.smaller(runs).map(|_| "growth".to_owned()));
+        titles.extend(run.run_with_fewer_machines(runs).map(|_| "growth".to_owned()));
     }
     let mut figures = table(&titles.iter().map(String::as_str).collect::<Vec<_>>());
 
@@ -76,7 +76,7 @@ pub(super) fn as_table(runs: &[MeshRun]) -> String {
         let mut row = vec![what.clone()];
         for run in runs {
             row.push(cell(run.figure(what)));
-            row.extend(run.smaller(runs).map(|_| cell(run.growth(runs, what))));
+            row.extend(run.run_with_fewer_machines(runs).map(|_| cell(run.growth(runs, what))));
         }
         figures.add_row(row);
     }

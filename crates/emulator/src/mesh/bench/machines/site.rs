@@ -12,8 +12,7 @@ use crate::mesh::fleet::write_app;
 
 /// The file from which the machines' processes read the secret with which they join.
 pub(super) const INVITATION: &str = "invitation";
-/// What every config value is at first.
-pub(super) const FIRST: &str = "first";
+pub(super) const INITIAL_VALUE: &str = "first";
 
 /// The first module is `app`, which also has a secret. The first value of each module is `title`.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +42,7 @@ impl SiteSize {
 
     fn file(self, machine: &Path, module: &str, first_line: &str) -> ExpectedFile {
         let mut lines = vec![first_line];
-        lines.resize(self.values, FIRST);
+        lines.resize(self.values, INITIAL_VALUE);
         (machine.join(format!("root/etc/{module}.conf")), lines.join("\n"))
     }
 
@@ -64,8 +63,11 @@ impl SiteSize {
         }
 
         let names: Vec<_> = self.other_modules().chain(["app".to_owned()]).collect();
-        let of_module: Map<String, Value> =
-            self.other_values().chain(["title".to_owned()]).map(|name| (name, FIRST.into())).collect();
+        let of_module: Map<String, Value> = self
+            .other_values()
+            .chain(["title".to_owned()])
+            .map(|name| (name, INITIAL_VALUE.into()))
+            .collect();
         let values: Map<String, Value> =
             names.iter().map(|name| (name.clone(), of_module.clone().into())).collect();
         let declaration = json!({
@@ -81,9 +83,9 @@ impl SiteSize {
         self.file(machine, "app", &format!("{title} good"))
     }
 
-    /// All files of a machine before any change.
-    pub(crate) fn first_files(self, machine: &Path) -> Vec<ExpectedFile> {
-        let others = self.other_modules().map(|name| self.file(machine, &name, &format!("{FIRST} {name}")));
-        others.chain([self.app_file(machine, FIRST)]).collect()
+    pub(crate) fn initial_files(self, machine: &Path) -> Vec<ExpectedFile> {
+        let other_files =
+            self.other_modules().map(|name| self.file(machine, &name, &format!("{INITIAL_VALUE} {name}")));
+        other_files.chain([self.app_file(machine, INITIAL_VALUE)]).collect()
     }
 }
