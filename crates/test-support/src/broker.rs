@@ -112,8 +112,8 @@ impl BrokerOptions {
     /// Joins a cluster with brokers on this machine, given its own and their cluster ports. Clients aren't
     /// told about the other brokers.
     #[must_use]
-    pub fn cluster(mut self, port: u16, others: &[u16]) -> Self {
-        self.cluster = Some((port, others.to_vec()));
+    pub fn cluster(mut self, port: u16, peer_ports: &[u16]) -> Self {
+        self.cluster = Some((port, peer_ports.to_vec()));
         self
     }
 
@@ -156,14 +156,14 @@ impl BrokerOptions {
         let mut text = format!(
             "listen: \"127.0.0.1:{port}\"\nhttp: \"127.0.0.1:{monitor}\"\nserver_name: test{number}\n"
         );
-        if let Some((port, others)) = &self.cluster {
-            let (port, others) = if self.is_cut_off {
+        if let Some((port, peer_ports)) = &self.cluster {
+            let (port, peer_ports) = if self.is_cut_off {
                 (-1, std::slice::from_ref(port))
             } else {
-                (i32::from(*port), &others[..])
+                (i32::from(*port), &peer_ports[..])
             };
             let routes: Vec<String> =
-                others.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect();
+                peer_ports.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect();
             let _ = writeln!(
                 text,
                 "cluster {{ name: tests, listen: \"127.0.0.1:{port}\", no_advertise: true, routes: [{}] }}",

@@ -41,18 +41,20 @@ impl Canaries {
             .0
             .iter()
             .flat_map(|(what, secret)| {
-                forms(secret).into_iter().map(move |(form, wanted)| (format!("{what}, {form}"), wanted))
+                encoded_forms(secret)
+                    .into_iter()
+                    .map(move |(form, wanted)| (format!("{what}, {form}"), wanted))
             })
             .collect();
         let search = AhoCorasick::new(known.iter().map(|(_, wanted)| wanted)).unwrap();
         let mut found = Vec::new();
         for (output, bytes) in outputs {
-            let mut told = BTreeSet::new();
+            let mut reported = BTreeSet::new();
             // Matches may overlap.
             for hit in search.find_overlapping_iter(bytes) {
                 let what = &known[hit.pattern().as_usize()].0;
-                if told.insert(what) {
-                    found.push(format!("{what} is in {output}: {}", around(bytes, hit.range())));
+                if reported.insert(what) {
+                    found.push(format!("{what} is in {output}: {}", excerpt_around(bytes, hit.range())));
                 }
             }
         }
@@ -61,7 +63,7 @@ impl Canaries {
 }
 
 /// The secret itself, in hexadecimal, and in base64 at each of the three possible offsets.
-fn forms(secret: &[u8]) -> Vec<(String, Vec<u8>)> {
+fn encoded_forms(secret: &[u8]) -> Vec<(String, Vec<u8>)> {
     let hex = hex::encode(secret);
     let mut forms = vec![
         ("plain".to_owned(), secret.to_vec()),
@@ -82,7 +84,7 @@ fn forms(secret: &[u8]) -> Vec<(String, Vec<u8>)> {
     forms
 }
 
-fn around(bytes: &[u8], at: Range<usize>) -> String {
+fn excerpt_around(bytes: &[u8], at: Range<usize>) -> String {
     let end = bytes.len().min(at.end + 60);
     String::from_utf8_lossy(&bytes[at.start.saturating_sub(160)..end]).into_owned()
 }

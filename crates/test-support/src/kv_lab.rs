@@ -25,8 +25,8 @@ pub struct KvLab {
     pub address: String,
     /// Its address with TLS, if certificates were given.
     pub tls: Option<String>,
-    root: String,
-    unseal: String,
+    root_token: String,
+    unseal_key: String,
 }
 
 impl KvLab {
@@ -48,11 +48,11 @@ impl KvLab {
         vault.args(["server", "-log-level=error", "-config"]);
         vault.arg(private(folder.path(), "vault.json", &settings.to_string()));
         let process = vault.stdout(Stdio::null()).spawn().unwrap();
-        let mut lab = Self { process, address, tls, root: String::new(), unseal: String::new() };
+        let mut lab = Self { process, address, tls, root_token: String::new(), unseal_key: String::new() };
         eventually_blocking("vault listens", || TcpStream::connect(&host).ok());
-        let made = lab.must("PUT", "sys/init", &json!({"secret_shares": 1, "secret_threshold": 1}));
-        [lab.root, lab.unseal] =
-            [&made["root_token"], &made["keys"][0]].map(|text| text.as_str().unwrap().to_owned());
+        let reply = lab.must("PUT", "sys/init", &json!({"secret_shares": 1, "secret_threshold": 1}));
+        [lab.root_token, lab.unseal_key] =
+            [&reply["root_token"], &reply["keys"][0]].map(|text| text.as_str().unwrap().to_owned());
         lab.unseal();
         lab.must("POST", &format!("sys/mounts/{MOUNT}"), &json!({"type": "kv", "options": {"version": "2"}}));
         lab.must("POST", "sys/auth/approle", &json!({"type": "approle"}));
@@ -71,7 +71,7 @@ impl KvLab {
         // HTTP/1.0, so that the reply isn't chunked.
         let request = format!(
             "{method} /v1/{path} HTTP/1.0\r\nHost: {host}\r\nX-Vault-Token: {}\r\nContent-Length: {}\r\n\r\n{body}",
-            self.root,
+            self.root_token,
             body.len()
         );
         connection.write_all(request.as_bytes()).unwrap();
@@ -85,9 +85,9 @@ impl KvLab {
     /// Like [`Self::ask`], but panics on errors. Returns the body.
     #[track_caller]
     pub fn must(&self, method: &str, path: &str, body: &Value) -> Value {
-        let (status, said) = self.ask(method, path, body);
-        assert!((200..300).contains(&status), "{method} {path}: {status} {said}");
-        said
+        let (status, reply) = self.ask(method, path, body);
+        assert!((200..300).contains(&status), "{method} {path}: {status} {reply}");
+        reply
     }
 
     /// Writes a value, like another user of the server.
@@ -97,13 +97,13 @@ impl KvLab {
     }
 
     /// Creates a token with the vault's policy and this lifetime.
-    pub fn token(&self, life: &str) -> String {
-        let made = self.must(
+    pub fn token(&self, lifetime: &str) -> String {
+        let reply = self.must(
             "POST",
             "auth/token/create",
-            &json!({"policies": ["mesh-vault"], "ttl": life, "explicit_max_ttl": life}),
+            &json!({"policies": ["mesh-vault"], "ttl": lifetime, "explicit_max_ttl": lifetime}),
         );
-        made["auth"]["client_token"].as_str().unwrap().to_owned()
+        reply["auth"]["client_token"].as_str().unwrap().to_owned()
     }
 
     pub fn revoke(&self, token: &str) {
@@ -116,23 +116,24 @@ impl KvLab {
     }
 
     /// Creates an `AppRole` with the vault's policy and this token lifetime. Returns its ID.
-    pub fn role(&self, life: &str) -> String {
-        let more = json!({"token_policies": ["mesh-vault"], "token_ttl": life, "token_max_ttl": life});
-        self.must("POST", "auth/approle/role/mesh", &more);
+    pub fn role(&self, lifetime: &str) -> String {
+        let settings =
+            json!({"token_policies": ["mesh-vault"], "token_ttl": lifetime, "token_max_ttl": lifetime});
+        self.must("POST", "auth/approle/role/mesh", &settings);
         let id = self.must("GET", "auth/approle/role/mesh/role-id", &Value::Null);
         id["data"]["role_id"].as_str().unwrap().to_owned()
     }
 
     /// Creates a role with this token lifetime. Returns a secret ID of it.
-    pub fn secret_id_of(&self, life: &str) -> String {
-        self.role(life);
+    pub fn secret_id_of(&self, lifetime: &str) -> String {
+        self.role(lifetime);
         self.secret_id()
     }
 
     /// Creates another secret ID of the role.
     pub fn secret_id(&self) -> String {
-        let made = self.must("POST", "auth/approle/role/mesh/secret-id", &json!({}));
-        made["data"]["secret_id"].as_str().unwrap().to_owned()
+        let reply = self.must("POST", "auth/approle/role/mesh/secret-id", &json!({}));
+        reply["data"]["secret_id"].as_str().unwrap().to_owned()
     }
 
     pub fn destroy(&self, secret_id: &str) {
@@ -144,8 +145,8 @@ impl KvLab {
     }
 
     pub fn unseal(&self) {
-        let said = self.must("PUT", "sys/unseal", &json!({ "key": self.unseal }));
-        assert_eq!(said["sealed"], false);
+        let reply = self.must("PUT", "sys/unseal", &json!({ "key": self.unseal_key }));
+        assert_eq!(reply["sealed"], false);
     }
 }
 

@@ -1,7 +1,8 @@
 //! Compares what commands print with the output that the manual shows in a `text` block after them.
 //!
-//! In that block, `…` stands for any text in its line, and a line that has nothing else for any lines. A word that begins
-//! with a digit stands for any such words, because times and dates differ between runs. Spaces and empty lines are ignored.
+//! In that block, `…` stands for any text in its line, and `…` alone on a line stands for any lines. A word that
+//! begins with a digit matches any such words, because times and dates differ between runs. Spaces and empty lines
+//! are ignored.
 
 use std::fs;
 
@@ -49,7 +50,7 @@ impl ManualExample {
 }
 
 /// The lines that are not empty, with single spaces between their words. A unit of time is joined to its number.
-fn lines(text: &str) -> Vec<String> {
+fn normalized_lines(text: &str) -> Vec<String> {
     let text = Regex::new(r"(\d) (ms|s|min|h|d)\b").unwrap().replace_all(text, "$1$2");
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     lines.filter(|line| !line.is_empty()).collect()
@@ -75,8 +76,8 @@ fn line_pattern(line: &str) -> String {
 }
 
 fn is_shown(shown: &str, printed: &str) -> bool {
-    let pattern: String = lines(shown).iter().map(|line| line_pattern(line)).collect();
-    let printed = lines(printed).join("\n") + "\n";
+    let pattern: String = normalized_lines(shown).iter().map(|line| line_pattern(line)).collect();
+    let printed = normalized_lines(printed).join("\n") + "\n";
 
     Regex::new(&format!("^{pattern}$")).unwrap().is_match(&printed)
 }

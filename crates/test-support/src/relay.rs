@@ -28,7 +28,7 @@ impl Relay {
         let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
         let port = listener.local_addr().unwrap().port();
         let (is_open, gate) = watch::channel(true);
-        let (hang_up, mut orders) = watch::channel(());
+        let (hang_up, mut hang_ups) = watch::channel(());
 
         let serve = async move {
             let mut connections = JoinSet::new();
@@ -37,7 +37,7 @@ impl Relay {
                     accepted = listener.accept() => {
                         connections.spawn(forward(accepted.unwrap().0, target, gate.clone()));
                     }
-                    Ok(()) = orders.changed() => connections.abort_all(),
+                    Ok(()) = hang_ups.changed() => connections.abort_all(),
                     Some(_) = connections.join_next() => {}
                 }
             }
@@ -71,13 +71,17 @@ async fn forward(mut client: TcpStream, target: u16, mut gate: watch::Receiver<b
     let (from_client, to_client) = client.split();
     let (from_server, to_server) = server.split();
     tokio::select! {
-        end = carry(from_client, to_server, gate.clone()) => end,
-        end = carry(from_server, to_client, gate) => end,
+        end = copy_while_open(from_client, to_server, gate.clone()) => end,
+        end = copy_while_open(from_server, to_client, gate) => end,
     }
 }
 
 /// As with TCP, data and the end of a connection arrive when the partition is over.
-async fn carry(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut gate: watch::Receiver<bool>) -> Option<()> {
+async fn copy_while_open(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    mut gate: watch::Receiver<bool>,
+) -> Option<()> {
     let mut buffer = vec![0; 64 * 1024];
     loop {
         let length = from.read(&mut buffer).await.unwrap_or(0);

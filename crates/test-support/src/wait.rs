@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 /// Much longer than needed on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much CPU
+/// The pause before the next poll. It grows with the time waited, because the polls of many tests add up to much CPU
 /// time.
 fn pause(waited: Duration) -> Duration {
     (waited / 8).clamp(Duration::from_millis(10), Duration::from_millis(200))
@@ -87,9 +87,9 @@ pub fn eventually_blocking_within<F: Found>(
     }
 }
 
-/// Polls until `look` returns `wanted`. Fails with the last value after the timeout.
+/// Polls until `read` returns `wanted`. Fails with the last value after the timeout.
 #[track_caller]
-pub fn eventually_equals<T, F>(wanted: T, mut look: impl FnMut() -> F) -> impl Future<Output = ()>
+pub fn eventually_equals<T, F>(wanted: T, mut read: impl FnMut() -> F) -> impl Future<Output = ()>
 where
     T: PartialEq + Debug,
     F: Future<Output = T>,
@@ -98,7 +98,7 @@ where
     async move {
         let began = Instant::now();
         loop {
-            let found = look().await;
+            let found = read().await;
             if found == wanted {
                 return;
             }
