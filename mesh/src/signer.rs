@@ -13,7 +13,7 @@ use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::rollout::SignedText;
-use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign};
+use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_key_of_seed, sign};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
@@ -100,7 +100,7 @@ impl SigningNkey {
 
     /// The public key, which others pin or register.
     pub fn public(&self) -> PublicNkey {
-        public_of(&self.0)
+        public_key_of_seed(&self.0)
     }
 
     /// Returns the signature header for a body that is published to this subject. `serial` is signed too, so

@@ -10,7 +10,7 @@ use quartermaster_mesh::broker::fetch::Fetcher;
 use quartermaster_mesh::error::MeshError;
 use quartermaster_mesh::operator::{
     NewAssignment, Published, Selection, assign, assign_unchecked, bundle, modules, needs, prepare,
-    publish_archive, register, registry_faults, reports, unassign,
+    publish_archive, registry_faults, reports, unassign, write_registry,
 };
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh_proto::accounts::Account;
@@ -45,7 +45,7 @@ impl Mesh {
     async fn initialised() -> Self {
         let mesh = Self::start().await;
         prepare(&mesh.controller, 1).await.unwrap();
-        register(&mesh.controller, &mesh.signer, None, false).await.unwrap();
+        write_registry(&mesh.controller, &mesh.signer, None, false).await.unwrap();
         mesh
     }
 
@@ -88,7 +88,7 @@ fn module(path: &str, more: &str) -> String {
 #[tokio::test]
 async fn a_mesh_is_made_once() {
     let mesh = Mesh::start().await;
-    let missing = register(&mesh.controller, &mesh.signer, None, false).await.unwrap_err();
+    let missing = write_registry(&mesh.controller, &mesh.signer, None, false).await.unwrap_err();
     assert_eq!(
         missing.to_string(),
         "bucket mesh-provisioner_registry does not exist on the broker: run `quartermaster-mesh init`, or, \
@@ -101,7 +101,7 @@ async fn a_mesh_is_made_once() {
 
     let key = mesh.signer.public();
     assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), Kind::ALL.len());
-    let registered = |box_key, anew| register(&mesh.controller, &mesh.signer, box_key, anew);
+    let registered = |box_key, anew| write_registry(&mesh.controller, &mesh.signer, box_key, anew);
     assert_eq!(registered(None, false).await.unwrap(), Kind::ALL);
     assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap(), []);
     assert_eq!(registered(None, false).await.unwrap(), []);
@@ -109,7 +109,7 @@ async fn a_mesh_is_made_once() {
     assert_eq!(registered(None, false).await.unwrap(), [], "the vault's key stays");
     // An entry signed by somebody else isn't accepted, so it is written again.
     let other = SigningNkey::from_seed([8; 32]);
-    register(&mesh.controller, &other, None, true).await.unwrap();
+    write_registry(&mesh.controller, &other, None, true).await.unwrap();
     assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), Kind::ALL.len());
     assert_eq!(registered(None, false).await.unwrap(), Kind::ALL);
 }

@@ -339,7 +339,7 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     // A server that has received credentials under this name may keep running after it has lost the name.
     order.is_in_use = api.tracker.store.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    api.tracker.store.snapshots().discard_reply(&name);
+    api.tracker.store.snapshots().discard_rollback_configuration(&name);
     let mut effect = wait_until_saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);

@@ -250,7 +250,7 @@ impl ApiContext {
 
     /// Waits for the journal, and returns whether its disk has failed or doesn't respond.
     pub(super) async fn is_journal_failing(&self) -> bool {
-        tokio::time::timeout(WRITE_TIMEOUT, self.journal.fails_to_flush()).await.unwrap_or(true)
+        tokio::time::timeout(WRITE_TIMEOUT, self.journal.flush_and_check_failure()).await.unwrap_or(true)
     }
 
     /// Logs and audits a change that was denied, because the requester only has the role of a reader. The fields

@@ -444,7 +444,7 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
 
     let details = api.journal.details(&identity);
     let preflight = api.tracker.forecaster.of(&identity);
-    let (proven_key, protection) = api.tracker.protection_of(&identity);
+    let (proven_key, protection) = api.tracker.host_key_and_rollback_note(&identity);
     Ok(HostReport {
         instance: api.instance.clone(),
         host: name,

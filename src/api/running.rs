@@ -110,8 +110,9 @@ pub(super) async fn reprovision(
     }
 
     // Only one instance of a cluster reprovisions servers. The others have nothing to do.
-    let takes_requests = tracker.renewal.takes_requests().await.map_err(ApiError::not_now)?;
-    if !takes_requests {
+    let prepare_for_reprovision_requests =
+        tracker.renewal.prepare_for_reprovision_requests().await.map_err(ApiError::not_now)?;
+    if !prepare_for_reprovision_requests {
         return Ok(false.into());
     }
 

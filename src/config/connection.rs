@@ -7,7 +7,7 @@ use std::path::Path;
 
 use quartermaster_common::config::{Fault, Faults, yaml};
 use quartermaster_common::file::{SMALL_FILE, read_text};
-use quartermaster_common::suggest::misspells;
+use quartermaster_common::suggest::find_misspelled;
 
 use super::keys::KEYS;
 use super::schema;
@@ -63,7 +63,7 @@ fn is_connection_key(key: &str) -> bool {
     if KEYS.iter().any(|known| known.path == key) {
         return CONNECTION_KEYS.contains(&key);
     }
-    misspells(key, CONNECTION_KEYS).is_some()
+    find_misspelled(key, CONNECTION_KEYS).is_some()
         || KEYS.iter().any(|known| known.path.strip_prefix("control.") == Some(key))
 }
 

@@ -65,7 +65,7 @@ pub(super) fn complete(
         config.choria_file = system.absolute(&choria);
         let has_identity = network::complete(&mut config, cfg, system, &mut faults);
         config.complete(system, &mut faults);
-        config.excuse_unused(&mut faults);
+        config.downgrade_unused_errors(&mut faults);
         has_identity.then_some(config)
     } else {
         None

@@ -10,12 +10,12 @@ use crate::config::settings::Config;
 
 impl Config {
     /// Turns the errors in unused settings into warnings.
-    pub(crate) fn excuse_unused(&mut self, faults: &mut Faults) {
+    pub(crate) fn downgrade_unused_errors(&mut self, faults: &mut Faults) {
         if faults.strict {
             return;
         }
 
-        let excused_keys = faults.excuse(|key| self.why_unused(key));
+        let excused_keys = faults.downgrade_unused(|key| self.why_unused(key));
 
         // Remove faulty settings that could be used after all: undoing a step from before the restart would
         // still run the provider, and the renewal of credentials would still read the signing key.

@@ -406,7 +406,7 @@ fn build_helper(
 
     let mut parts = HelperParts::new(settings::helper(config), control.subscribe(), recorder, orphans);
     if let Some(rules) = rules {
-        parts = parts.ruled(rules);
+        parts = parts.with_rules(rules);
     } else if config.helper_protocol == HelperProtocol::Provider {
         parts = parts.provided(factory.create("provider", settings::helper_provider(config), redact)?);
     }

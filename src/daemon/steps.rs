@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::host::{SiteSteps, step_of_server};
+use quartermaster_actors::host::{SiteSteps, with_row_values_interpreted};
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
 use quartermaster_kit::provider::Schema;
@@ -29,7 +29,7 @@ pub(super) fn step_providers(
     let mut used: BTreeSet<&str> = config.steps.all().map(|step| step.provider.as_str()).collect();
     let ledgers = restored.hosts.iter().filter_map(|host| host.steps.as_ref());
     // These are the saved ledgers of servers about which nothing else is known.
-    let ledgers = ledgers.chain(restored.only_steps.iter().map(|(_, ledger)| ledger));
+    let ledgers = ledgers.chain(restored.hosts_with_only_steps.iter().map(|(_, ledger)| ledger));
     used.extend(ledgers.flat_map(Ledger::entries).map(|entry: &StepEntry| entry.provider.as_str()));
 
     let mut handles = Vec::new();
@@ -73,7 +73,7 @@ fn mask_values(part: &mut Value, is_in_value_field: bool) {
 /// A template or condition is invalid; `check` reports the same.
 pub(crate) fn site(config: &Config) -> Result<SiteSteps, StepError> {
     let parse = |steps: &[StepConfig]| {
-        let specs = steps.iter().map(|step| Ok(step_of_server(step.spec()?)));
+        let specs = steps.iter().map(|step| Ok(with_row_values_interpreted(step.spec()?)));
         specs.collect::<Result<Arc<[StepSpec]>, StepError>>()
     };
     Ok(SiteSteps { before: parse(&config.steps.before)?, after: parse(&config.steps.after)? })
@@ -98,7 +98,7 @@ pub(crate) fn known_step(
 ) -> Result<KnownStep, StepError> {
     let source = config.providers.get(&step.provider).map(|provider| &provider.source);
     Ok(KnownStep {
-        spec: step_of_server(step.spec()?),
+        spec: with_row_values_interpreted(step.spec()?),
         once: step.once,
         action: schema.and_then(|schema| schema.actions.get(&step.action)).cloned(),
         is_builtin: matches!(source, Some(ProviderSource::Builtin(_))),

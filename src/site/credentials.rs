@@ -10,7 +10,7 @@ use quartermaster_common::clock;
 use quartermaster_common::text::causes;
 use quartermaster_proto::choria::attestation::FACTS_FILES;
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
-use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, chains_to_root};
 use quartermaster_proto::choria::chain::sign_claims;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, broker_token};
 use quartermaster_proto::choria::pem::{private_key, write_block};
@@ -145,7 +145,8 @@ impl Site {
 
         // An expired CA leads to no root either. It passes here, because signing reports the real cause.
         let now = clock::now().seconds();
-        if now < authority.expires() && !leads_to(&blocks(&authority.chain(), CERTIFICATE), &roots, now) {
+        if now < authority.expires() && !chains_to_root(&blocks(&authority.chain(), CERTIFICATE), &roots, now)
+        {
             let file = self.args.ca.clone().unwrap_or_else(|| self.files.path("offline/ca.pem"));
             return Err(unusable(&file, "it is not the CA of this network"));
         }

@@ -13,7 +13,7 @@ use quartermaster_common::clock;
 use quartermaster_kit::time::{WallClock, rounded};
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
 use quartermaster_proto::choria::certificate::{
-    CERTIFICATE, CertificateFacts, blocks, expiry_dates, hosts, leads_to,
+    CERTIFICATE, CertificateFacts, blocks, chains_to_root, expiry_dates, hosts,
 };
 use quartermaster_proto::choria::network::{broker_token, renew_client_token};
 use quartermaster_proto::choria::sign::SigningKey;
@@ -245,7 +245,7 @@ fn renew_certificate(
 
     let wrong_signer = || unusable(file, "it was not signed by this CA; move it away to renew the others");
     let facts = old.first().and_then(|der| CertificateFacts::of(der)).ok_or_else(wrong_signer)?;
-    if !leads_to(old, signer, clock::now().seconds()) {
+    if !chains_to_root(old, signer, clock::now().seconds()) {
         return Err(wrong_signer());
     }
 

@@ -122,7 +122,7 @@ fn errors_in(staged: &Path) -> Faults {
     if let Some(mut config) = config {
         faults.absorb(settings::rules(&config).1);
         examine_credentials(&config, &mut faults);
-        config.excuse_unused(&mut faults);
+        config.downgrade_unused_errors(&mut faults);
     }
     faults.only(|fault| fault.severity == Severity::Error)
 }

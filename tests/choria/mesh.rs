@@ -2,7 +2,7 @@
 
 use quartermaster_emulator::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
-use quartermaster_mesh::operator::{OwnBroker, Site as MeshSite};
+use quartermaster_mesh::operator::{OwnBrokerSite, Site as MeshSite};
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_test_support::require;
 use serde_json::{Map, Value, json};
@@ -64,8 +64,11 @@ async fn joins(is_x509: bool) {
     }
 
     // The proof is worth nothing for another name, with another key, after it has expired, or from another authority.
-    let mut trust =
-        OwnBroker::open(&MeshSite::open(&dir.path().join("mesh")).unwrap()).unwrap().unwrap().settings.trust;
+    let mut trust = OwnBrokerSite::open(&MeshSite::open(&dir.path().join("mesh")).unwrap())
+        .unwrap()
+        .unwrap()
+        .settings
+        .trust;
     let ssl = config.with_file_name("ssl");
     if let Ok([key, own]) = std::fs::read(ssl.join("private.pem"))
         .and_then(|key| Ok([key, std::fs::read(ssl.join("certificate.pem"))?]))

@@ -67,7 +67,12 @@ impl Sample {
     fn restored(&self) -> (Roster, Arc<ServerTracker>, Instant) {
         let (journal, found) = self.open();
         let tracker = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
-        assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
+        assert!(
+            found.hosts_with_only_steps.is_empty(),
+            "{}: {:?}",
+            self.release,
+            found.hosts_with_only_steps
+        );
         let mut roster = Roster::new(RosterSettings {
             max_pending: 1000,
             queue: 100,

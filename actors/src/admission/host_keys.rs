@@ -32,7 +32,7 @@ enum KeyRank {
 
 impl Admissions {
     /// The key that identifies a machine with these keys. If several keys rank equally, returns the first.
-    pub(crate) async fn deciding_key(
+    pub(crate) async fn identifying_key(
         &self,
         name: &Identity,
         keys: &[MachineKey],

@@ -293,7 +293,7 @@ impl Admissions {
 
         // The host key of a removed machine is blocked. A newer invitation unblocks the key, unless it was revoked.
         if let (Ok(key), Some(invitation)) = (&applicant.key, &grant.invitation)
-            && self.is_barred(key)
+            && self.is_key_blocked(key)
         {
             let is_invited_again =
                 |removal: &Removal| !removal.is_revoked && removal.precedes(Some(invitation));

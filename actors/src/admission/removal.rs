@@ -327,13 +327,13 @@ impl Admissions {
     }
 
     /// Whether the host key is blocked: its machine was removed, and has not been admitted since.
-    pub fn is_barred(&self, key: &MachineKey) -> bool {
+    pub fn is_key_blocked(&self, key: &MachineKey) -> bool {
         !matches!(self.store.get(&fingerprint_key(key)), None | Some(AdmissionValue::Key { removal: None }))
     }
 
     /// Whether a machine that claims this name with this host key is one that was removed, or may be.
     pub fn may_be_removed(&self, name: &Identity, key: Option<&MachineKey>) -> bool {
-        key.is_some_and(|key| self.is_barred(key)) || self.is_removed(name)
+        key.is_some_and(|key| self.is_key_blocked(key)) || self.is_removed(name)
     }
 
     /// The names that have or had a machine, in lower case, each with the key to which it is bound.
@@ -379,7 +379,7 @@ impl Admissions {
         });
 
         // Skip machines that were admitted again: the entry of their former name may still have the removal.
-        of_names.retain(|removal| removal.key.as_ref().is_none_or(|key| self.is_barred(key)));
+        of_names.retain(|removal| removal.key.as_ref().is_none_or(|key| self.is_key_blocked(key)));
 
         // Of the two copies of a removal, that of the host key counts.
         let mut unique = BTreeMap::new();

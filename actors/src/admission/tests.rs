@@ -282,7 +282,7 @@ async fn ephemeral_successor_does_not_end_a_removal() {
 async fn known_key_stands_for_the_machine() {
     let (admissions, _) = in_memory(AdmissionSettings::default());
     let keys = [1, 2, 3].map(key);
-    let deciding = async |text: &str| admissions.deciding_key(&name(text), &keys).await.unwrap().unwrap();
+    let deciding = async |text: &str| admissions.identifying_key(&name(text), &keys).await.unwrap().unwrap();
     admissions.accept(&name("web1"), Some(key(2))).await.unwrap();
     admissions.accept(&name("old"), Some(key(3))).await.unwrap();
     assert_eq!([deciding("web1").await, deciding("new").await], [key(2), key(1)]);

@@ -60,7 +60,7 @@ struct Endpoint {
 }
 
 /// The provisioning connection, on which we listen for servers in provisioning mode.
-pub(crate) struct OwnConnection {
+pub(crate) struct ProvisioningConnection {
     link: LinkHandle,
     /// The link's count of connections, and the addresses that were first found for the broker of that connection.
     /// They are kept until the link reconnects, because the broker's name may resolve to other addresses while the
@@ -68,7 +68,7 @@ pub(crate) struct OwnConnection {
     resolved: Mutex<(u64, Vec<SocketAddr>)>,
 }
 
-impl OwnConnection {
+impl ProvisioningConnection {
     pub(crate) fn new(link: LinkHandle) -> Self {
         Self { link, resolved: Mutex::default() }
     }

@@ -41,7 +41,7 @@ pub struct BucketSpec {
 
 /// Actual configuration of the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BucketFound {
+pub struct BucketProperties {
     /// TTL of the values; zero means that they never expire.
     pub ttl: Duration,
     pub replicas: usize,
@@ -111,7 +111,7 @@ impl LinkHandle {
         &self,
         spec: &BucketSpec,
         timeout: Duration,
-    ) -> Result<BucketFound, BucketFault> {
+    ) -> Result<BucketProperties, BucketFault> {
         let client =
             client_of(self).ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
         let opened = self.with_replicas(spec.replicas, |replicas| client.open_bucket(spec, replicas));
@@ -149,14 +149,14 @@ pub(super) async fn open(
     client: &async_nats::Client,
     spec: &BucketSpec,
     replicas: usize,
-) -> Result<BucketFound, CreateFailure<BucketFault>> {
+) -> Result<BucketProperties, CreateFailure<BucketFault>> {
     let context = jetstream::new(client.clone());
     // JetStream stores a bucket as the stream `KV_<name>`.
     let found = context.get_stream(format!("KV_{}", spec.name)).await;
     match found {
         Ok(stream) => {
             let config = &stream.cached_info().config;
-            return Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: false });
+            return Ok(BucketProperties { ttl: config.max_age, replicas: config.num_replicas, made: false });
         }
         Err(error) if is_not_found(&error) => {}
         Err(error) => return Err(CreateFailure::other(lookup_fault(&error, spec, replicas))),
@@ -175,7 +175,7 @@ pub(super) async fn open(
     })?;
 
     let config = &store.stream.cached_info().config;
-    Ok(BucketFound { ttl: config.max_age, replicas: config.num_replicas, made: true })
+    Ok(BucketProperties { ttl: config.max_age, replicas: config.num_replicas, made: true })
 }
 
 fn is_not_clustered(error: &CreateKeyValueError) -> bool {

@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 
 use super::LinkHandle;
-use super::bucket::{self, BucketFault, BucketFound, BucketSpec, CreateFailure};
+use super::bucket::{self, BucketFault, BucketProperties, BucketSpec, CreateFailure};
 use super::subscriptions::Items;
 use super::values::{BucketValue, ValueWatch};
 
@@ -48,7 +48,7 @@ pub trait BrokerClient: Send + Sync + 'static {
         &'a self,
         spec: &'a BucketSpec,
         replicas: usize,
-    ) -> BoxFuture<'a, Result<BucketFound, CreateFailure<BucketFault>>>;
+    ) -> BoxFuture<'a, Result<BucketProperties, CreateFailure<BucketFault>>>;
 
     /// The latest entries of the keys that match the subject pattern `keys`, and then every change.
     fn watch(&self, bucket: String, keys: String) -> ClientFuture<'_, Items<kv::Entry>>;
@@ -94,7 +94,7 @@ impl BrokerClient for NatsClient {
         &'a self,
         spec: &'a BucketSpec,
         replicas: usize,
-    ) -> BoxFuture<'a, Result<BucketFound, CreateFailure<BucketFault>>> {
+    ) -> BoxFuture<'a, Result<BucketProperties, CreateFailure<BucketFault>>> {
         bucket::open(&self.0, spec, replicas).boxed()
     }
 

@@ -121,7 +121,7 @@ impl LinkInstance {
 /// Within 30 days of the expiry, operators are warned about the certificate. The interval is then short, and shrinks
 /// towards the expiry, so that a replacement is noticed quickly.
 fn check_interval(certificate: &PresentedCertificate, now: i64) -> Duration {
-    if certificate.ends_soon(now) {
+    if certificate.expires_soon(now) {
         let to_expiry = certificate.expires.abs_diff(now);
         Duration::from_secs((to_expiry / 100).clamp(5, 300))
     } else {

@@ -45,8 +45,8 @@ pub use self::transport::{
     RawMessage, Session, SessionFuture,
 };
 pub(crate) use addressee::Addressee;
-pub(crate) use broker_probe::{Destination, OwnConnection, destination};
-pub use bucket::{BucketFault, BucketFound, BucketSpec, CreateFailure};
+pub(crate) use broker_probe::{Destination, ProvisioningConnection, destination};
+pub use bucket::{BucketFault, BucketProperties, BucketSpec, CreateFailure};
 pub(crate) use bucket::{CasFault, CasKey};
 pub use client::{BrokerClient, ClientFuture, client_of};
 pub use condition::LinkCondition;
@@ -64,7 +64,7 @@ pub use servers::{
 pub(crate) use settings::ConnectFailure;
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, listen, watch_with_starts};
-pub use subscriptions::{Items, KvSeen, watch_rebuilding};
+pub use subscriptions::{Items, KvWatchEvent, watch_rebuilding};
 pub(crate) use values::watch_values;
 pub use values::{BucketValue, ValueWatch};
 
@@ -156,7 +156,7 @@ struct LinkShared {
     notice_sink: OnceLock<NoticeSink>,
     /// Why the latest fleet scan is incomplete. `None` if it is not known to have lost replies.
     scan_loss: Mutex<Option<ScanLoss>>,
-    /// See [`LinkHandle::report_answers`].
+    /// See [`LinkHandle::clear_skews_on_answer`].
     clock_skews: OnceLock<Arc<ClockSkews>>,
 }
 
@@ -236,7 +236,7 @@ impl LinkHandle {
 
     /// Removes a server from the table of clock skews whenever the server answers a call, a discovery or a fleet
     /// scan. The table lists servers that ignore our requests as expired, and an answer disproves that.
-    pub(crate) fn report_answers(&self, skews: &Arc<ClockSkews>) {
+    pub(crate) fn clear_skews_on_answer(&self, skews: &Arc<ClockSkews>) {
         self.shared.clock_skews.get_or_init(|| Arc::clone(skews));
     }
 

@@ -70,7 +70,7 @@ impl ReceivedMessage {
 
 /// An item of a [`watch_rebuilding`].
 #[derive(Debug)]
-pub enum KvSeen {
+pub enum KvWatchEvent {
     /// A key's latest value or deletion. A new watch sends the latest values again.
     Entry(Box<kv::Entry>),
     /// The watch ended or failed and is created again.
@@ -106,7 +106,7 @@ pub fn watch_rebuilding(
     clients: ClientWatch,
     bucket: impl Into<String>,
     keys: impl Into<String>,
-) -> BoxStream<'static, KvSeen> {
+) -> BoxStream<'static, KvWatchEvent> {
     watch_with_starts(clients, bucket.into(), keys.into()).filter_map(ready).boxed()
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn watch_with_starts(
     clients: ClientWatch,
     bucket: String,
     keys: String,
-) -> BoxStream<'static, Option<KvSeen>> {
+) -> BoxStream<'static, Option<KvWatchEvent>> {
     let entries = on_every_connection(clients, move |client| {
         let bucket = bucket.clone();
         let keys = keys.clone();
@@ -127,8 +127,8 @@ pub(crate) fn watch_with_starts(
     });
 
     let to_kv_seen = |entry: Result<Option<kv::Entry>, String>| match entry {
-        Ok(entry) => entry.map(Box::new).map(KvSeen::Entry),
-        Err(why) => Some(KvSeen::Rebuilt { why }),
+        Ok(entry) => entry.map(Box::new).map(KvWatchEvent::Entry),
+        Err(why) => Some(KvWatchEvent::Rebuilt { why }),
     };
     entries.map(to_kv_seen).boxed()
 }

@@ -35,7 +35,7 @@ use crate::canary::limit::{CanaryPause, Clearance};
 use crate::canary::lockout::RescueCause;
 use crate::canary::queue::{GrantableRequest, SlotRequest};
 use crate::servers::record::{
-    CanarySlot, PlannedChange, RecordEvent, RecordPhase, ServerProvisioning, ServerRecord,
+    CanarySlot, PlannedProvisioning, RecordEvent, RecordPhase, ServerProvisioning, ServerRecord,
 };
 use crate::servers::replication::SharedPart;
 use crate::servers::running::PingResult;
@@ -70,7 +70,7 @@ impl CanaryRollout {
     ///
     /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::attempt_ended` must be
     /// called when the attempt ends, to update the record with its outcome.
-    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
+    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedProvisioning) -> bool {
         // A reprovisioned server is out of service, so a pause doesn't end its wait. Only the loss of leadership does.
         let is_reprovisioned = self.store.note_arrival(host);
         let began = Instant::now();
@@ -85,7 +85,7 @@ impl CanaryRollout {
     }
 
     /// Queues a request, or grants it at once if the server needs no new slot.
-    fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
+    fn request_slot(&self, host: &Identity, planned: PlannedProvisioning) -> oneshot::Receiver<()> {
         let state = &mut *self.store.lock_mut();
         // If the server was reprovisioned under the name that the new configuration gives it, its record is there, and
         // has to move to the name that it has in provisioning mode.

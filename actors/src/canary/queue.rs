@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::canary::limit::Clearance;
-use crate::servers::record::PlannedChange;
+use crate::servers::record::PlannedProvisioning;
 use crate::servers::state::TrackerState;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
@@ -40,7 +40,7 @@ const QUICK_REFRESH_EVERY: Duration = Duration::from_millis(100);
 pub(crate) struct SlotRequest {
     pub host: Identity,
     /// What the attempt is about to send, with its revision and a digest of its brokers.
-    pub planned: PlannedChange,
+    pub planned: PlannedProvisioning,
     /// The request has waited during a pause, so its configuration may be the cause of that pause. Such a request is
     /// never granted.
     pub is_outdated: bool,

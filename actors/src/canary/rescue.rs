@@ -20,7 +20,7 @@ use quartermaster_proto::choria::Identity;
 use super::CanaryRollout;
 use crate::canary::lockout::{RescueCause, ServerRescue};
 use crate::servers::failure::{RecordFailure, RecordFailureKind};
-use crate::servers::record::{PlannedChange, RecordEvent, ServerRecord};
+use crate::servers::record::{PlannedProvisioning, RecordEvent, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::snapshot::SealedSnapshot;
 
@@ -45,7 +45,7 @@ impl CanaryRollout {
     pub(crate) fn check_for_rescue(
         &self,
         host: &Identity,
-        planned: &PlannedChange,
+        planned: &PlannedProvisioning,
         differs: impl FnOnce(&SealedSnapshot, &SealedSnapshot) -> bool,
     ) -> Result<Option<ServerRescue>, ConfigurationWithheld> {
         let Some((cause, record)) = self.note_rescue(host) else { return Ok(None) };

@@ -16,7 +16,7 @@ use futures::stream::BoxStream;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::broker::{BucketSpec, CasFault, CasKey, KvSeen, LinkHandle, watch_with_starts};
+use crate::broker::{BucketSpec, CasFault, CasKey, KvWatchEvent, LinkHandle, watch_with_starts};
 
 /// Maximum number of concurrent requests.
 const BATCH: usize = 128;
@@ -33,7 +33,7 @@ pub(crate) const ROUND: Duration = Duration::from_secs(1);
 const PROBE_KEY: &str = "probe";
 
 /// A watch on the bucket. The stream yields `None` each time that the broker has created the watch.
-type Watch = BoxStream<'static, Option<KvSeen>>;
+type Watch = BoxStream<'static, Option<KvWatchEvent>>;
 
 /// A failed request to a bucket, with the message for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -136,7 +136,7 @@ impl MirroredBucket<'_> {
 
             // Any other item means that the watch was interrupted (`Rebuilt`) or has started late (an inner `None`).
             // The copies then have to read all values and compare again.
-            while let Some(Some(KvSeen::Entry(entry))) = watch.next().await {
+            while let Some(Some(KvWatchEvent::Entry(entry))) = watch.next().await {
                 for copy in copies {
                     copy.delivered(&entry.key, entry.revision, &entry.value);
                 }
@@ -186,8 +186,8 @@ impl MirroredBucket<'_> {
             time_to_start = Duration::ZERO;
 
             let entry = match seen? {
-                Some(KvSeen::Entry(entry)) => entry,
-                Some(KvSeen::Rebuilt { .. }) => return None,
+                Some(KvWatchEvent::Entry(entry)) => entry,
+                Some(KvWatchEvent::Rebuilt { .. }) => return None,
                 // The watch has just started.
                 None => continue,
             };

@@ -109,7 +109,7 @@ impl HelperParts {
 
     /// Uses rules as the helper.
     #[must_use]
-    pub fn ruled(mut self, rules: Arc<Rules>) -> Self {
+    pub fn with_rules(mut self, rules: Arc<Rules>) -> Self {
         self.kind = HelperKind::Rules(rules);
         self
     }

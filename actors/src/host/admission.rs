@@ -66,7 +66,7 @@ impl Attempt {
 
         let tracker = &self.context.tracker;
         // This only warns, if the host key is that of a reprovisioned server that is missing under another name.
-        tracker.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
+        tracker.forecaster.warn_if_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
         if let Some(admissions) = tracker.store.admissions() {
@@ -74,7 +74,7 @@ impl Attempt {
             self.choose_host_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
             // owner is pinged one last time.
-            self.unless_stopped(tracker.fleet_scan.look_for_ephemeral(&self.identity)).await?;
+            self.unless_stopped(tracker.fleet_scan.ping_ephemeral_owner(&self.identity)).await?;
 
             // This binds nothing yet.
             let admission_result = self.unless_stopped(admissions.examine(&applicant)).await?;
@@ -98,7 +98,7 @@ impl Attempt {
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
-                tracker.fleet_scan.ephemeral_seen(&mut tracker.store.lock_mut(), &self.identity);
+                tracker.fleet_scan.reset_ephemeral_silence(&mut tracker.store.lock_mut(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
@@ -178,7 +178,7 @@ impl Attempt {
     async fn choose_host_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
 
-        let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
+        let chosen = self.unless_stopped(admissions.identifying_key(name, &self.server.host_keys)).await?;
         if let Some(key) = chosen.map_err(|error| stop_for_refusal(applicant, error.into()))? {
             applicant.key = Ok(key);
         }
@@ -230,7 +230,7 @@ impl Attempt {
             let is_attestation_coming = is_expected || is_invited || keys == Err(AttestationError::OtherKey);
             let may_come_later = is_attestation_coming
                 && fresh.is_some()
-                && keys.as_ref().is_err_and(AttestationError::may_pass);
+                && keys.as_ref().is_err_and(AttestationError::may_be_fixed_by_retry);
             if !may_come_later || time_left.is_zero() {
                 if reported_silent {
                     self.report(AttemptEvent::Answered);

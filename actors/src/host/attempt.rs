@@ -133,7 +133,7 @@ impl Attempt {
         let AttemptStart { identity, number, context, reply, commitment, progress, steps, owner, span } =
             start;
         // From now on, an earlier attempt that is still running can't write to the ledger.
-        steps.give_to(number);
+        steps.set_owner(number);
         // If its configuration has renamed the server, it returns under the new name, and its record moves there.
         context.tracker.store.note_arrival(&identity);
 
@@ -299,7 +299,7 @@ impl Attempt {
     }
 
     pub(super) fn is_committed(&self) -> bool {
-        self.resume.commitment().is_made()
+        self.resume.commitment().is_committed()
     }
 
     /// True if this instance must not even finish what it started, because another one may be working on the

@@ -16,7 +16,7 @@ use super::attempt::{Attempt, AttemptStop};
 use super::credentials::IssuedConfiguration;
 use crate::model::network::BrokerSettings;
 use crate::model::{AttemptOutcome, Step};
-use crate::servers::{PlannedChange, ServerCredential};
+use crate::servers::{PlannedProvisioning, ServerCredential};
 
 const MAX_REVISION_CHARS: usize = 64;
 /// A shorter wait for a slot is not shown as a step.
@@ -52,7 +52,7 @@ impl Attempt {
         let credential = change.credential;
         // In an emergency renewal, new credentials that expire no later than the old ones would lock the server out
         // just as soon. The server is deferred instead, because we can still reach it in provisioning mode.
-        if tracker.renewal.should_keep_waiting(&self.identity, &credential) {
+        if tracker.renewal.should_stay_in_provisioning_mode(&self.identity, &credential) {
             let (kind, signer) =
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
             let message =
@@ -96,13 +96,14 @@ impl Attempt {
         revision: String,
         reply: &HelperReply,
         token: Option<&str>,
-    ) -> PlannedChange {
+    ) -> PlannedProvisioning {
         let version = self.server.inventory.as_ref().map_or("", |inventory| &inventory.version);
         let credential =
-            ServerCredential::new(reply, token, self.server.claims.as_deref()).of_version(version);
+            ServerCredential::new(reply, token, self.server.claims.as_deref()).with_choria_version(version);
 
         // The record recognizes the server's replies by the token that signs them.
-        let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
+        let mut change =
+            PlannedProvisioning::new(revision, credential, token.filter(|_| reply.signs_replies()));
         change.serves_as = reply.serves_as();
         change.placement = self.context.settings.replies.network.placement_of(reply);
         change.earlier_facts.clone_from(&self.server.earlier_facts);
@@ -114,7 +115,7 @@ impl Attempt {
     /// Waits until the canary rollout has granted a slot, and has stored the change in the server's record.
     ///
     /// If the tracker grants none, for example after a loss of leadership, the attempt ends and starts over later.
-    pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), AttemptStop> {
+    pub(super) async fn record_change(&mut self, change: PlannedProvisioning) -> Result<(), AttemptStop> {
         let tracker = Arc::clone(&self.context.tracker);
         let host = self.identity.clone();
         let mut slot = Box::pin(tracker.canary.take_slot(&host, change));

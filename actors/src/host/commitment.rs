@@ -105,7 +105,7 @@ impl Commitment {
     ///
     /// This concerns the attempt that holds the commitment. Unlike `must_continue`, it is also true in the state
     /// `Outdated`, in which there is nothing for a next attempt to resume.
-    pub(crate) fn is_made(&self) -> bool {
+    pub(crate) fn is_committed(&self) -> bool {
         let data = self.lock();
         data.must_continue() || matches!(data.state, CommitmentState::Outdated)
     }
@@ -155,7 +155,7 @@ impl Commitment {
             return false;
         }
 
-        // An attempt that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
+        // An attempt that has configured its server still restarts it. `Outdated` keeps `is_committed` true for that
         // attempt, while the point to resume from moves to the new commitment.
         let old_attempt_state = match data.state {
             CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,

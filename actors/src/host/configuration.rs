@@ -81,7 +81,7 @@ pub fn update_request<'a>(
 /// The parts of a `configure` request that don't come from the helper. Each is empty if the server doesn't
 /// get it.
 #[derive(Clone, Copy)]
-pub struct OwnParts<'a> {
+pub struct ProvisionerParts<'a> {
     /// The JWT with which the server will authenticate to the broker.
     pub server_token: &'a str,
     /// The helper's private key for the server, encrypted with a secret from a Diffie-Hellman exchange.
@@ -100,7 +100,7 @@ pub fn configure_request<'a>(
     reply: &'a HelperReply,
     config: &'a str,
     csr_directory: Option<&'a str>,
-    own: OwnParts<'a>,
+    own: ProvisionerParts<'a>,
 ) -> ConfigureInput<'a> {
     ConfigureInput {
         action_policies: Cow::Borrowed(&reply.action_policies),

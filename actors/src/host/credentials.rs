@@ -16,7 +16,7 @@ use tracing::{Instrument as _, info_span};
 
 use super::Material;
 use super::attempt::{Attempt, AttemptStop};
-use super::configuration::{OwnParts, configure_request};
+use super::configuration::{ProvisionerParts, configure_request};
 use super::server_data::ServerKey;
 use crate::model::{AttemptError, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
@@ -131,7 +131,7 @@ impl Attempt {
         let (reply, server_token, key) = (&issued.reply, issued.token.as_ref(), issued.key.as_ref());
         let csr_directory = self.server.csr.as_ref().map(|csr| csr.ssldir.as_str());
         let config = ConfigureInput::config_text(&reply.configuration);
-        let own = OwnParts {
+        let own = ProvisionerParts {
             server_token: server_token.map_or("", |token| token.expose_secret()),
             encrypted_key: key.map_or("", |key| key.pem.as_str()),
             ecdh_public: key.map_or("", |key| key.ecdh_public.as_str()),

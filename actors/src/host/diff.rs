@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::attempt::{Attempt, AttemptStop};
 use crate::model::AttemptError;
 use crate::renewal::diffs::ReplyDiff;
-use crate::renewal::returned::ChangeRefusal;
+use crate::renewal::returned::DiffRefusal;
 use crate::snapshot::{SentParts, Signer};
 
 /// How long a server waits for the result of those ahead of it. A good one is confirmed within seconds.
@@ -45,7 +45,7 @@ impl Attempt {
         loop {
             match renewal.admit_change(&self.identity, diff, revision) {
                 Ok(()) => return Ok(()),
-                Err(ChangeRefusal::SlowStart(_)) if Instant::now() < deadline => {
+                Err(DiffRefusal::SlowStart(_)) if Instant::now() < deadline => {
                     self.unless_stopped(sleep(POLL_INTERVAL)).await?;
                 }
                 Err(refusal) => return Err(AttemptError::UnusableConfiguration(refusal.to_string()).into()),

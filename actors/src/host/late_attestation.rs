@@ -91,7 +91,7 @@ async fn poll_for_host_key(
                 return (!conflict.is_raised()).then_some(key);
             }
             // The attestation is missing, or for an earlier key, so the next poll may find it.
-            Err(error) if error.may_pass() => {}
+            Err(error) if error.may_be_fixed_by_retry() => {}
             Err(_) => return None,
         }
     }

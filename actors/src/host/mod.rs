@@ -45,13 +45,13 @@ mod token;
 mod upgrade;
 
 pub use self::ports::{ClaimEnd, ClaimedHost};
-pub use self::provider_steps::step_of_server;
+pub use self::provider_steps::with_row_values_interpreted;
 pub use self::reply_check::key_problem;
-pub use self::step_roots::{helper_root, roots_of_row, unknown_roots};
+pub use self::step_roots::{helper_root, root_types, roots_of_row};
 pub(crate) use commitment::Material;
 pub use commitment::{Commitment, Resume};
 pub use configuration::{
-    HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
+    HelperWish, ProvisionerParts, ServerSoftware, configure_request, restart_request, update_request,
 };
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use ports::HelperAnswer;

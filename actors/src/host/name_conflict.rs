@@ -96,7 +96,7 @@ impl Attempt {
                 {
                     return Some((bound.clone(), mark));
                 }
-                if !keys.iter().any(|key| admissions.is_barred(key)) {
+                if !keys.iter().any(|key| admissions.is_key_blocked(key)) {
                     candidates.insert(key.to_string(), (key, mark));
                 }
             }

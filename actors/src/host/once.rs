@@ -133,7 +133,7 @@ impl Attempt {
 
         store.change_once_steps(&self.identity, |once| {
             // The journal's attempts have no outputs of steps, so none are stored.
-            for step in store.once_names().filter(|step| has_done(&history, step)) {
+            for step in store.once_step_names().filter(|step| has_done(&history, step)) {
                 once.finish(step, None, &BTreeSet::new());
             }
             if is_for_new_server(Some(roots)) {
@@ -173,7 +173,7 @@ impl Attempt {
             // This step gets the stored outputs of `once` steps from earlier attempts. Only steps of the first
             // provisioning see them: all steps of a new server, and outstanding ones. For others, they are null.
             let visible_steps = if is_new_server || runs_once { &once } else { &OnceSteps::default() };
-            let mut earlier = visible_steps.earlier_run(store.once_names());
+            let mut earlier = visible_steps.earlier_run(store.once_step_names());
             // Reading an output that the record has dropped is an error, unless the step is in the ledger, which has
             // all of its outputs.
             earlier.incomplete.retain(|step, _| self.steps.log().look(|ledger| ledger.entry(step).is_none()));

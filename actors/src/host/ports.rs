@@ -125,7 +125,7 @@ impl HelperPort for HelperHandle {
     }
 
     fn reads_machine(&self) -> bool {
-        self.rules().is_some_and(Rules::read_machine)
+        self.rules().is_some_and(Rules::refers_to_machine)
     }
 
     fn references(&self, identity: &Identity) -> Vec<StepReference> {
@@ -136,7 +136,7 @@ impl HelperPort for HelperHandle {
         let handle = self.clone();
         Box::pin(async move {
             let Some(rules) = handle.rules() else { return false };
-            rules.accept_without_facts(&input).await
+            rules.accepts_without_facts(&input).await
         })
     }
 

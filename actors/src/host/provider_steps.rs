@@ -22,7 +22,7 @@ use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::steps::{
     Ledger, LedgerRecord, OutputPath, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome,
-    StopCheck, UndoResult, WriteRecord, mask, output_path, pruned,
+    StopCheck, UndoResult, WriteRecord, mask, output_path, referenced_values,
 };
 use rand::RngExt as _;
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
 use crate::journal::is_displayable_setting;
 use crate::model::{AttemptError, AttemptOutcome, Step};
-use crate::rules::interpret_step;
+use crate::rules::rewrite_cells_in_step;
 
 /// Number of tries for each undo call in one attempt.
 pub(super) const UNDO_TRIES: u32 = 3;
@@ -56,8 +56,8 @@ enum StepDirection {
 }
 
 /// Prepares a configured step for provisioning, so that it interprets the values in `row` as the rules do.
-pub fn step_of_server(mut step: StepSpec) -> StepSpec {
-    interpret_step(&mut step);
+pub fn with_row_values_interpreted(mut step: StepSpec) -> StepSpec {
+    rewrite_cells_in_step(&mut step);
     step
 }
 
@@ -327,7 +327,7 @@ impl Attempt {
         if roots.values().any(|server| server.footprint() > MAX_UNPRUNED_ROOTS_BYTES) {
             let steps = &self.context.settings.steps;
             // Keep only the values that the steps refer to.
-            roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
+            roots = referenced_values(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
         roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
@@ -387,7 +387,7 @@ impl SiteSteps {
 /// A step that fails may be corrected to read other values, so all are kept, except for a private key and for very
 /// large facts.
 fn roots_to_save(roots: &Members, after: &[StepSpec]) -> Members {
-    let needed = pruned(roots, references(after));
+    let needed = referenced_values(roots, references(after));
     if after.is_empty() || roots.values().map(Value::footprint).sum::<usize>() > MAX_UNPRUNED_ROOTS_BYTES {
         return needed;
     }

@@ -19,7 +19,8 @@ use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{
-    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given, problems_in_every_network,
+    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, check_reply_with_certainties,
+    problems_in_every_network,
 };
 
 use secrecy::ExposeSecret as _;
@@ -248,7 +249,7 @@ impl AttemptSettings {
             has_no_other_settings: true,
         };
         let problem_given = |certainties| {
-            judge_reply_given(reply, &target, &network, certainties, now).errors.into_iter().next()
+            check_reply_with_certainties(reply, &target, &network, certainties, now).errors.into_iter().next()
         };
 
         // A problem that only appears when both assumptions are taken as true is a doubt.

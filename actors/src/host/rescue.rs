@@ -15,7 +15,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::attempt::Attempt;
 use crate::model::AttemptError;
-use crate::servers::PlannedChange;
+use crate::servers::PlannedProvisioning;
 use crate::snapshot::SealedSnapshot;
 
 /// The script for rescues does nothing on a server without this setting.
@@ -27,7 +27,7 @@ impl Attempt {
     pub(super) fn check_rescue(
         &self,
         reply: &HelperReply,
-        change: &mut PlannedChange,
+        change: &mut PlannedProvisioning,
     ) -> Result<(), AttemptError> {
         if !reply.configuration.contains_key(STATUS_FILE_SETTING) {
             return Ok(());

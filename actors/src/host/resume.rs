@@ -64,7 +64,7 @@ impl ResumeState {
     }
 
     fn set_unfinished(&mut self, is_unfinished: bool) {
-        self.is_unfinished = is_unfinished && self.commitment.is_made();
+        self.is_unfinished = is_unfinished && self.commitment.is_committed();
     }
 }
 

@@ -11,11 +11,11 @@
 use quartermaster_kit::provider::{Members, Segment};
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::helper::HelperInput;
-use quartermaster_providers::steps::{StepReference, StepTemplate, pruned};
+use quartermaster_providers::steps::{StepReference, StepTemplate, referenced_values};
 
 use super::attempt::{Attempt, AttemptStop};
 use crate::model::{AttemptError, AttemptOutcome, Step};
-use crate::rules::{comes_with_facts, needs_inventory_rpc};
+use crate::rules::{depends_on_reported_facts, needs_inventory_rpc};
 use crate::snapshot::ServerSnapshot;
 
 /// Why a server has received no new configuration.
@@ -86,7 +86,7 @@ impl Attempt {
     /// Whether the server is accepted whatever its facts are. That is only known of rules: a helper, admission or a
     /// provider step may judge a machine by its facts.
     async fn is_accepted_by_name(&self) -> Result<bool, AttemptStop> {
-        let steps_read_facts = self.step_references().iter().any(comes_with_facts);
+        let steps_read_facts = self.step_references().iter().any(depends_on_reported_facts);
         if steps_read_facts || !self.is_admitted_without_facts().await? {
             return Ok(false);
         }
@@ -196,7 +196,7 @@ fn referred_values(input: HelperInput, references: &[StepReference]) -> Option<M
     let machine = input.machine.unwrap_or_default().value();
 
     let roots = Members::from([("server".to_owned(), server), ("machine".to_owned(), machine)]);
-    Some(pruned(&roots, references))
+    Some(referenced_values(&roots, references))
 }
 
 /// Removes the key from the input. A server creates a new key in each attempt, so that is not a change.

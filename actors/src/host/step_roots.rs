@@ -16,7 +16,7 @@ use crate::rules::EMPTY_PAGE;
 ///
 /// `server` is what the server reports, `machine` has its verified host key and labels, `helper` is the helper's
 /// response, and `row` is from the inventory of the rules.
-pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
+pub fn root_types(features: Features) -> BTreeMap<String, PartialValue> {
     let input = HelperInput::example(features).members(&Limits::PROVIDER);
     let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
     server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);

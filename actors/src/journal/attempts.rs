@@ -115,7 +115,7 @@ pub struct HelperRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// Maximum number of attempts per host.
-    pub of_one: usize,
+    pub max_per_host: usize,
     /// Maximum number of attempts of all hosts.
     pub max_total: usize,
     /// Maximum size of all attempts as JSON, in bytes. This limit is reached first if helpers write long error
@@ -128,7 +128,7 @@ pub struct HistoryLimits {
 impl HistoryLimits {
     /// 20 attempts per host, 50,000 attempts and 32 MiB in total, and 30 days.
     pub const STANDARD: Self =
-        Self { of_one: 20, max_total: 50_000, bytes: 32 << 20, age_ms: 30 * 24 * 3600 * 1000 };
+        Self { max_per_host: 20, max_total: 50_000, bytes: 32 << 20, age_ms: 30 * 24 * 3600 * 1000 };
 }
 
 impl Default for HistoryLimits {
@@ -173,7 +173,7 @@ impl AttemptHistory {
 
         let mut removed_ids = Vec::new();
         while let Some(attempt_ids) = self.attempt_ids_by_host.get(host)
-            && attempt_ids.len() > self.limits.of_one
+            && attempt_ids.len() > self.limits.max_per_host
             && let Some(oldest) = attempt_ids.first().copied()
         {
             self.remove_attempt(oldest, &mut removed_ids);

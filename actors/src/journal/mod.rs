@@ -102,7 +102,7 @@ pub struct RestoredState {
     pub hosts: Vec<RestoredServer>,
     pub paused: Option<PausedBy>,
     /// Hosts of which only provider steps are known.
-    pub only_steps: Vec<(Identity, Ledger)>,
+    pub hosts_with_only_steps: Vec<(Identity, Ledger)>,
     /// The first unused attempt ID; at least 1.
     pub next_attempt_id: u64,
 }
@@ -261,7 +261,7 @@ impl JournalHandle {
     }
 
     /// Waits like [`Self::flushed`]. Returns true if the journal has a state directory, and could not write to it.
-    pub async fn fails_to_flush(&self) -> bool {
+    pub async fn flush_and_check_failure(&self) -> bool {
         self.directory.is_some() && !self.flushed().await
     }
 
@@ -367,11 +367,11 @@ impl JournalHandle {
     /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those
     /// that can't be read.
     pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        self.each_value(prefix).collect()
+        self.iter_values(prefix).collect()
     }
 
     /// Like [`Self::values`], but parses one value at a time.
-    pub(crate) fn each_value<T: serde::de::DeserializeOwned>(
+    pub(crate) fn iter_values<T: serde::de::DeserializeOwned>(
         &self,
         prefix: &str,
     ) -> impl Iterator<Item = (String, T)> {
@@ -597,10 +597,10 @@ fn restored_state(
 
     // These hosts may already use the results of their provider steps, so don't undo anything without an
     // operator.
-    let (unreadable, only_steps): (Vec<_>, Vec<_>) =
+    let (unreadable, hosts_with_only_steps): (Vec<_>, Vec<_>) =
         ledgers.into_iter().partition(|(host, _)| journal.is_unreadable(host));
     hosts.extend(unreadable.into_iter().map(|(host, steps)| unreadable_server(host, steps, now_ms)));
 
     let paused = journal.paused.clone();
-    RestoredState { hosts, paused, only_steps, next_attempt_id: journal.next_attempt_id() }
+    RestoredState { hosts, paused, hosts_with_only_steps, next_attempt_id: journal.next_attempt_id() }
 }

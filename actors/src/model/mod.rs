@@ -35,8 +35,8 @@ pub use pause::PausedBy;
 pub(crate) use peer_deadlines::PeerDeadlines;
 pub(crate) use preflight::PartChange;
 pub use preflight::{
-    PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast, detail_for, gaps_of,
-    policy_warnings,
+    PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast, detail_for,
+    policy_warnings, unmet_conditions_of,
 };
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;

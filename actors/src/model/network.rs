@@ -36,13 +36,13 @@ pub struct NetworkName(Arc<str>);
 pub struct InvalidNetworkName;
 
 impl NetworkName {
-    pub(crate) fn of_default() -> &'static Self {
+    pub(crate) fn default_network() -> &'static Self {
         static DEFAULT: LazyLock<NetworkName> = LazyLock::new(|| NetworkName("default".into()));
         &DEFAULT
     }
 
     pub fn is_default(&self) -> bool {
-        self == Self::of_default()
+        self == Self::default_network()
     }
 
     pub fn as_str(&self) -> &str {
@@ -50,7 +50,7 @@ impl NetworkName {
     }
 
     /// The name of the network whose entry in `fleet.networks` has this configuration key.
-    pub(crate) fn in_key(key: &str) -> Option<&str> {
+    pub(crate) fn in_config_key(key: &str) -> Option<&str> {
         key.strip_prefix("fleet.networks.")?.split('.').next()
     }
 
@@ -152,7 +152,7 @@ impl NetworkDirectory {
     pub fn new<'a>(brokers: impl IntoIterator<Item = (&'a str, u16)>, srv_domain: Option<&str>) -> Self {
         let mut directory =
             Self { srv_domain: srv_domain.map(host_name), has_fleet: true, ..Self::default() };
-        directory.add_brokers(NetworkName::of_default(), brokers);
+        directory.add_brokers(NetworkName::default_network(), brokers);
         directory
     }
 
@@ -205,7 +205,7 @@ impl NetworkDirectory {
 
     /// The network in which a server is expected. `None` if it may be in any.
     pub fn network_of<'a>(&self, placement: &'a Placement) -> Option<&'a NetworkName> {
-        placement.network.as_ref().or_else(|| (!self.has_several()).then(NetworkName::of_default))
+        placement.network.as_ref().or_else(|| (!self.has_several()).then(NetworkName::default_network))
     }
 
     /// Searches a comma-separated list of brokers for the first declared one, and returns its network.
@@ -215,10 +215,10 @@ impl NetworkDirectory {
 
     /// The network whose brokers or SRV domain a configuration names. For undeclared brokers the result is `None`,
     /// whereas [`Self::place`] assumes `default`.
-    pub(crate) fn named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
+    pub(crate) fn network_named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
         match settings.brokers {
             Some(brokers) => self.find(brokers),
-            None => self.has_own_srv_domain(settings).then(NetworkName::of_default),
+            None => self.has_own_srv_domain(settings).then(NetworkName::default_network),
         }
     }
 
@@ -233,7 +233,7 @@ impl NetworkDirectory {
     pub fn place(&self, settings: BrokerSettings<'_>) -> Placement {
         let Some(brokers) = settings.brokers.filter(|_| self.has_fleet) else {
             return if self.has_own_srv_domain(settings) {
-                self.placement_in(NetworkName::of_default())
+                self.placement_in(NetworkName::default_network())
             } else {
                 Placement::default()
             };
@@ -243,7 +243,7 @@ impl NetworkDirectory {
             Some(name) => self.placement_in(name),
             None => Placement {
                 undeclared_brokers: Some(displayable_brokers(brokers)),
-                ..self.placement_in(NetworkName::of_default())
+                ..self.placement_in(NetworkName::default_network())
             },
         }
     }
@@ -254,7 +254,7 @@ impl NetworkDirectory {
         // All records of a network share one allocation.
         let shared = match self.declared.get_key_value(name) {
             Some((declared, _)) => declared,
-            None if name.is_default() => NetworkName::of_default(),
+            None if name.is_default() => NetworkName::default_network(),
             None => name,
         };
 

@@ -756,6 +756,6 @@ pub struct RenewalForecast {
 }
 
 /// The unmet renewal conditions in a renewal forecast. `None` if the instance is too old to report conditions.
-pub fn gaps_of(forecast: &RenewalForecast) -> Option<&[ConditionGap]> {
+pub fn unmet_conditions_of(forecast: &RenewalForecast) -> Option<&[ConditionGap]> {
     forecast.gaps.as_deref()
 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::{AT_ONCE, Problem};
 use crate::broker::{
-    Destination, LinkHandle, OwnConnection, ServerAddress, Servers, SrvResolver, destination,
+    Destination, LinkHandle, ProvisioningConnection, ServerAddress, Servers, SrvResolver, destination,
 };
 use crate::model::PreflightReason;
 use crate::snapshot::{RouteNote, short_digest};
@@ -47,7 +47,7 @@ pub(super) struct Routes {
     digest: u64,
     resolver: Arc<dyn SrvResolver>,
     /// Our own connection to the provisioning broker. `None` in a CLI command.
-    connection: Option<Arc<OwnConnection>>,
+    connection: Option<Arc<ProvisioningConnection>>,
     probes: Mutex<HashMap<String, RouteProbe>>,
     /// The addresses that preflight checks have probed, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
@@ -67,7 +67,7 @@ impl Routes {
             own_brokers,
             digest,
             resolver,
-            connection: link.map(OwnConnection::new).map(Arc::new),
+            connection: link.map(ProvisioningConnection::new).map(Arc::new),
             probes: Mutex::default(),
             watched: Mutex::default(),
             verified_addresses: Mutex::default(),

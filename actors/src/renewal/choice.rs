@@ -36,7 +36,7 @@ impl Renewal {
     ///
     /// That happens if our own signing token or CA is about to expire, and so limits the new credentials. The attempt
     /// then defers the server, unless an operator has requested the renewal with `--force`.
-    pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
+    pub(crate) fn should_stay_in_provisioning_mode(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.store.now();
         let state = self.store.lock();
         let is_unforced_emergency =

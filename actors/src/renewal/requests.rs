@@ -170,7 +170,7 @@ pub enum ReprovisionUnavailable {
 impl Renewal {
     /// Refreshes what renewal decisions need, so that this instance can take reprovision requests. Returns false if
     /// another instance renews for the cluster.
-    pub async fn takes_requests(&self) -> Result<bool, ReprovisionUnavailable> {
+    pub async fn prepare_for_reprovision_requests(&self) -> Result<bool, ReprovisionUnavailable> {
         if self.settings.servers.is_none() {
             return Err(ReprovisionUnavailable::NoFleetConnection);
         }

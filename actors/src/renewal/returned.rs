@@ -16,7 +16,7 @@ use crate::snapshot::SentParts;
 
 /// Why an emergency renewal doesn't send its new configuration now.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ChangeRefusal {
+pub(crate) enum DiffRefusal {
     /// Each new diff has its own slow start, also for servers that have been waiting in provisioning mode.
     #[error("the server waits until another server has come back with {0}")]
     SlowStart(ReplyDiff),
@@ -51,7 +51,7 @@ impl Renewal {
         host: &Identity,
         diff: &ReplyDiff,
         revision: &str,
-    ) -> Result<(), ChangeRefusal> {
+    ) -> Result<(), DiffRefusal> {
         let now = self.store.now();
         let state = &mut *self.store.lock_mut();
         let is_unforced_emergency =
@@ -61,9 +61,9 @@ impl Renewal {
         }
 
         let refusal = match state.renewal_tally().known_bad(diff) {
-            Some(known_bad) => ChangeRefusal::KnownBad(known_bad),
+            Some(known_bad) => DiffRefusal::KnownBad(known_bad),
             None if state.has_room_for_diff(revision, diff) => return Ok(()),
-            None => ChangeRefusal::SlowStart(diff.clone()),
+            None => DiffRefusal::SlowStart(diff.clone()),
         };
         if !state.records.get(host).is_some_and(ServerRecord::is_withheld) {
             self.store.apply(state, host, RecordEvent::Withheld(diff.clone()));

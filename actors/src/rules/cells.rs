@@ -43,7 +43,7 @@ impl Rule {
     }
 }
 
-pub(crate) fn interpret_step(step: &mut StepSpec) {
+pub(crate) fn rewrite_cells_in_step(step: &mut StepSpec) {
     rewrite_cell_uses(&mut step.attrs);
     if let Some(condition) = &mut step.when {
         rewrite_cell_uses(condition);

@@ -113,8 +113,10 @@ impl SettingType for RuleKeys {
         let mut map = Map::open(key, node, faults)?;
         let names = map.read("names");
         let when = map.read("when");
-        let defer_and_shutdown =
-            HelperReply::ENDING_KEYS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
+        let defer_and_shutdown = HelperReply::DEFER_AND_SHUTDOWN_KEYS
+            .into_iter()
+            .filter_map(|key| Some((key, map.read(key)?)))
+            .collect();
         // The keys of the reply stand in the same map, not below a key of their own.
         let reply = map.read("").unwrap_or_default();
         map.close();

@@ -28,7 +28,7 @@ pub(crate) fn needs_inventory_rpc(reference: &StepReference) -> bool {
 
 /// Whether this reference needs the `inventory` RPC, or reads `machine`, whose host key attestation is among the
 /// facts.
-pub(crate) fn comes_with_facts(reference: &StepReference) -> bool {
+pub(crate) fn depends_on_reported_facts(reference: &StepReference) -> bool {
     needs_inventory_rpc(reference) || reference.below("machine").is_some()
 }
 
@@ -52,7 +52,7 @@ impl Rules {
     ///
     /// An attempt that could not get the facts asks this when it considers a rollback. If the result is true, the rules
     /// accept the server whatever its facts are.
-    pub(crate) async fn accept_without_facts(&self, input: &HelperInput) -> bool {
+    pub(crate) async fn accepts_without_facts(&self, input: &HelperInput) -> bool {
         self.reload_if_changed().await;
         let set = self.active_set();
         let name = Identity::parse(&input.identity).ok();
@@ -72,6 +72,6 @@ impl RuleSet {
         let reads_row = rule.templates().any(|template| refers_to(template, "row"));
         let key = self.lookup.as_ref().filter(|_| reads_row).map(|lookup| &lookup.key);
 
-        rule.templates().chain(key).flat_map(StepTemplate::references).any(comes_with_facts)
+        rule.templates().chain(key).flat_map(StepTemplate::references).any(depends_on_reported_facts)
     }
 }

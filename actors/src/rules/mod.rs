@@ -38,11 +38,11 @@ use quartermaster_providers::steps::StepTemplate;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
+pub(crate) use self::cells::{EMPTY_PAGE, rewrite_cells_in_step};
 pub use self::evaluate::{RuleMatch, RulesDecision};
 use self::file::RuleSet;
 pub use self::fleet::AdminList;
-pub(crate) use self::inputs::{comes_with_facts, needs_inventory_rpc};
+pub(crate) use self::inputs::{depends_on_reported_facts, needs_inventory_rpc};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
 pub use self::table::fuzz_inventory;
@@ -234,7 +234,7 @@ impl Rules {
     }
 
     /// Whether the rules in use refer to `machine`: a server's verified host key and its labels.
-    pub(crate) fn read_machine(&self) -> bool {
+    pub(crate) fn refers_to_machine(&self) -> bool {
         self.active_set().templates().any(|template| evaluate::refers_to(template, "machine"))
     }
 

@@ -257,7 +257,7 @@ async fn name_is_accepted_only_before_facts_are_needed() {
         let (opened, faults, _dir) = open(&text, "hosts.csv", b"name,site\nweb1,london\n");
         let opened = opened.unwrap_or_else(|| panic!("{text}: {faults:?}"));
 
-        assert_eq!(opened.accept_without_facts(&input).await, expected, "{text}");
+        assert_eq!(opened.accepts_without_facts(&input).await, expected, "{text}");
     }
 }
 

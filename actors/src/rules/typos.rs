@@ -8,7 +8,7 @@
 
 use quartermaster_common::config::Faults;
 use quartermaster_common::config::setting::join;
-use quartermaster_common::suggest::misspells;
+use quartermaster_common::suggest::find_misspelled;
 use quartermaster_kit::provider::Value;
 use quartermaster_providers::steps::StepTemplate;
 
@@ -26,7 +26,7 @@ pub(super) fn check_reply(key: &str, reply: &StepTemplate, faults: &mut Faults) 
     let StepTemplate::Object(fields) = reply else { return };
     let Some(StepTemplate::Object(settings)) = fields.get("configuration") else { return };
     for name in settings.keys().filter(|name| !CHORIA_SETTINGS.lines().any(|known| known == *name)) {
-        if let Some(meant) = misspells(name, CHORIA_SETTINGS.lines()) {
+        if let Some(meant) = find_misspelled(name, CHORIA_SETTINGS.lines()) {
             let key = join(&join(key, "configuration"), name);
             let help = format!("did you mean `{meant}`?");
             warn_once(&key, "Choria has no such setting, and ignores it", &help, faults);

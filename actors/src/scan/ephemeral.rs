@@ -111,13 +111,13 @@ impl FleetScanner {
             state.records.get(state.records.recorded_name(name)).is_some_and(ServerRecord::is_unmonitored);
         let is_silent = matches!(result, PingResult::Silent) && !is_being_changed && !is_unmonitored;
         if !is_silent {
-            self.ephemeral_seen(state, name);
+            self.reset_ephemeral_silence(state, name);
         }
         is_silent
     }
 
     /// Pings a silent machine one last time, because another machine is about to take its name.
-    pub(crate) async fn look_for_ephemeral(&self, name: &Identity) {
+    pub(crate) async fn ping_ephemeral_owner(&self, name: &Identity) {
         let owner = self.store.admissions().and_then(|admissions| admissions.reclaimable_name(name));
         if let Some(owner) = owner.filter(|_| self.store.has_fleet_connection()) {
             self.ping_and_track_silence(&owner).await;
@@ -125,7 +125,7 @@ impl FleetScanner {
     }
 
     /// Resets a machine's period of silence, so that it keeps its name.
-    pub(crate) fn ephemeral_seen(&self, state: &mut TrackerState, name: &Identity) {
+    pub(crate) fn reset_ephemeral_silence(&self, state: &mut TrackerState, name: &Identity) {
         let was_silent = state.fleet_scan.offline_since.remove(name).is_some();
         if was_silent && let Some(admissions) = self.store.admissions() {
             admissions.clear_reclaimable(name);
@@ -134,7 +134,7 @@ impl FleetScanner {
 
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
-        self.ephemeral_seen(&mut self.store.lock_mut(), name);
+        self.reset_ephemeral_silence(&mut self.store.lock_mut(), name);
         // Only erase the record if the host key binding has expired. A vacant name was taken from its machine by an
         // operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {

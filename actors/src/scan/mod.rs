@@ -328,8 +328,9 @@ impl FleetScanner {
             |host: &Identity| self.store.admissions().is_some_and(|admissions| admissions.is_ephemeral(host));
 
         let state = self.store.lock();
-        let is_there =
-            |record: &ServerRecord| state.networks.of(record).unwrap_or(NetworkName::of_default()) == network;
+        let is_there = |record: &ServerRecord| {
+            state.networks.of(record).unwrap_or(NetworkName::default_network()) == network
+        };
         state
             .records
             .all()

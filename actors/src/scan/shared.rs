@@ -178,7 +178,7 @@ impl FleetScanner {
         let scanned = networks
             .iter()
             .map(|network| &network.name)
-            .chain(is_about_default.then(NetworkName::of_default));
+            .chain(is_about_default.then(NetworkName::default_network));
         let coverage = self.store.coverage(scanned.cloned().collect());
 
         // The other instance may not have had the record that maps a renamed server to its recorded name.
@@ -236,7 +236,7 @@ impl FleetScanner {
         for host in unrecorded {
             let report = networks.iter().find(|network| network.unrecorded.contains(host));
             if state.records.get(host).is_some_and(ServerRecord::is_only_seen_running) {
-                let network = report.map_or(NetworkName::of_default(), |network| &network.name);
+                let network = report.map_or(NetworkName::default_network(), |network| &network.name);
                 self.store.assign_network(state, host, network);
             }
         }

@@ -119,7 +119,7 @@ impl roster::RosterSettings {
         }
         // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
         // known of their server.
-        for (host, ledger) in found.only_steps {
+        for (host, ledger) in found.hosts_with_only_steps {
             roster.restore_only_steps(host, ledger, clocks.now);
         }
 

@@ -31,7 +31,7 @@ impl Scheduler {
             // The record has no `once` steps yet, and its latest change is not from another instance.
             if let Some(log) = &entry.steps
                 && store.once_steps(host).is_none()
-                && store.is_changed_here(host)
+                && store.was_last_provisioned_here(host)
             {
                 self.settings.attempts.copy_ledger_to_record(host, &log.ledger());
             }
@@ -49,7 +49,8 @@ impl Scheduler {
             return;
         }
 
-        let has_come_up = |host: &Identity| store.served_for(host).is_some() && store.is_changed_here(host);
+        let has_come_up =
+            |host: &Identity| store.served_for(host).is_some() && store.was_last_provisioned_here(host);
         let confirmed: Vec<_> = self
             .roster()
             .entries()

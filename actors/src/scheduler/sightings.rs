@@ -139,7 +139,7 @@ impl Scheduler {
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
         // Another instance made the server's latest change, so that instance reports the success.
-        if has_left && !self.tracker().store.is_changed_here(host) {
+        if has_left && !self.tracker().store.was_last_provisioned_here(host) {
             return false;
         }
 

@@ -174,7 +174,7 @@ impl Scheduler {
             state: &state,
             now: store.now(),
             with_outstanding_steps,
-            are_records_current: store.knows_fleet(),
+            are_records_current: store.has_fleet_connection_or_bucket(),
             are_records_shared: store.is_shared(),
         })
     }

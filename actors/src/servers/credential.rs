@@ -80,7 +80,7 @@ impl ServerCredential {
     }
 
     /// Adds what follows from the server's version of Choria, which is empty if it is unknown.
-    pub(crate) fn of_version(self, version: &str) -> Self {
+    pub(crate) fn with_choria_version(self, version: &str) -> Self {
         let is_known = version.starts_with(|first: char| first.is_ascii_digit());
         let returns = version::compare(version, RETURNS_BY_ITSELF_FROM) != Ordering::Less;
         Self { returns_by_itself: is_known.then_some(returns), ..self }

@@ -57,7 +57,7 @@ pub(crate) mod wiring;
 pub(crate) use self::credential::ServerCredential;
 pub(crate) use self::failure::NOT_SEEN;
 pub(crate) use self::once::OnceSteps;
-pub(crate) use self::record::PlannedChange;
+pub(crate) use self::record::PlannedProvisioning;
 pub use self::running::AuthorizationChecker;
 pub(crate) use self::running::FactReader;
 pub use self::running::{FleetConnection, RunningServers, ServerRequestError};
@@ -232,7 +232,7 @@ impl ServerTracker {
         hosts: BTreeSet<Identity>,
         dry_run: bool,
     ) -> Result<Option<ReprovisionPlan>, ReprovisionUnavailable> {
-        if !self.renewal.takes_requests().await? {
+        if !self.renewal.prepare_for_reprovision_requests().await? {
             return Ok(None);
         }
 

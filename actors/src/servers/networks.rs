@@ -64,7 +64,7 @@ impl NetworkState {
             preflight.and_then(|result| result.changes.iter().find(|change| change.name == BROKERS));
         let destination = match predicted.and_then(|change| change.to.as_deref()) {
             // If no network lists the new brokers, `default` is assumed.
-            Some(brokers) => self.directory.find(brokers).unwrap_or(NetworkName::of_default()),
+            Some(brokers) => self.directory.find(brokers).unwrap_or(NetworkName::default_network()),
             // Without a prediction, the last attempt shows the destination. An operator's request resets the count of
             // rollbacks, and so tries again.
             None if preflight.is_none_or(PreflightResult::is_configuration_unknown) => record

@@ -24,7 +24,7 @@ impl ServerTracker {
 
     /// Removes a server from the table of clock skews whenever it answers on `link`.
     pub fn clear_clock_skew_on_answer(&self, link: &LinkHandle) {
-        link.report_answers(&self.clock_skews);
+        link.clear_skews_on_answer(&self.clock_skews);
     }
 
     pub fn clock_skews(&self) -> ClockSkewSummary {
@@ -119,7 +119,7 @@ impl ServerTracker {
     }
 
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
-    pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
+    pub fn host_key_and_rollback_note(&self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.store.snapshots().verified_key(host).map(|key| key.to_string());
         (key, self.forecaster.rollback_note(host))
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{Digest, SHA256, digest};
 use nkeys::KeyPair;
 use parking_lot::Mutex;
-use quartermaster_common::file::{SMALL_FILE, decode_any, read_open};
+use quartermaster_common::file::{SMALL_FILE, decode_any, read_open_file};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
@@ -151,7 +151,7 @@ pub(super) fn read(label: &'static str, path: &Path) -> Result<(Stamp, Zeroizing
     let unreadable = |source| unreadable(label, path, source);
     let file = File::open(path).map_err(unreadable)?;
     let meta = file.metadata().map_err(unreadable)?;
-    let bytes = read_open(&file, SMALL_FILE).map_err(unreadable)?;
+    let bytes = read_open_file(&file, SMALL_FILE).map_err(unreadable)?;
     Ok((Stamp::of(&meta), decode_any(&bytes)))
 }
 

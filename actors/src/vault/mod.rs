@@ -43,7 +43,7 @@ pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
 pub use self::networks::DeclaredNetworks;
 pub use self::presented::PresentedCertificate;
-pub(crate) use self::server_tokens::{ShownToken, VerifiedServerToken};
+pub(crate) use self::server_tokens::{PresentedToken, VerifiedServerToken};
 pub use self::settings::VaultSettings;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
@@ -211,7 +211,7 @@ impl VaultHandle {
     /// since. Returns one result for each, in the same order.
     pub(crate) async fn verify_server_tokens(
         &self,
-        shown: Arc<[ShownToken]>,
+        shown: Arc<[PresentedToken]>,
     ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
         self.run_on_worker(move |store| store.verify_server_tokens(&shown)).await
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_proto::helper::{HelperReply, out_of_reach};
+use quartermaster_proto::helper::{HelperReply, unreachable_collectives_problem};
 
 use super::KnownNetwork;
 use crate::model::network::{BrokerSettings, NetworkDirectory, NetworkName, Placement};
@@ -73,10 +73,11 @@ impl KnownNetwork {
     /// network is unknown or not monitored.
     pub fn outside_collectives(&self, reply: &HelperReply) -> Option<String> {
         let directory = self.directory();
-        let name =
-            directory.named_in(BrokerSettings::of(reply)).filter(|name| !directory.is_unmonitored(name))?;
+        let name = directory
+            .network_named_in(BrokerSettings::of(reply))
+            .filter(|name| !directory.is_unmonitored(name))?;
 
-        let problem = out_of_reach(reply, &self.named(Some(name)).current())?;
+        let problem = unreachable_collectives_problem(reply, &self.named(Some(name)).current())?;
         Some(if name.is_default() {
             problem
         } else {

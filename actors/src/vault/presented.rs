@@ -27,7 +27,7 @@ tokio::task_local! {
 impl PresentedCertificate {
     /// Whether the certificate expires within 30 days, so that an operator should be warned. `now` is in Unix
     /// seconds.
-    pub const fn ends_soon(&self, now: i64) -> bool {
+    pub const fn expires_soon(&self, now: i64) -> bool {
         self.expires.saturating_sub(now) < WARNING_SECONDS
     }
 

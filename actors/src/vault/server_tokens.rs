@@ -23,7 +23,7 @@ const MAX_TOKENS: usize = 500_000;
 const KEEP_SECONDS: u64 = 3 * 3600;
 
 /// A server's name, and the token that has signed its reply.
-pub(crate) type ShownToken = (Identity, Option<String>);
+pub(crate) type PresentedToken = (Identity, Option<String>);
 
 /// A valid token. Times are Unix seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,14 +51,15 @@ impl ServerTokenCache {
     /// Returns one result for each token: `None` unless it is valid, and was issued to the server that shows it.
     pub(super) fn verify(
         &self,
-        shown: &[ShownToken],
+        shown: &[PresentedToken],
         key: &Arc<VerifyKey>,
         now: WallClock,
     ) -> Vec<Option<VerifiedServerToken>> {
         let known = &mut *self.0.lock();
         known.prune(key, now.seconds());
 
-        let verify = |(host, token): &ShownToken| known.verify(host, token.as_deref()?, key, now.seconds());
+        let verify =
+            |(host, token): &PresentedToken| known.verify(host, token.as_deref()?, key, now.seconds());
         shown.iter().map(verify).collect()
     }
 }
@@ -133,7 +134,7 @@ mod tests {
     }
 
     /// The token of web1, signed with the key 1 and valid for a day, as shown by this server.
-    fn shown_by(name: &str) -> [ShownToken; 1] {
+    fn shown_by(name: &str) -> [PresentedToken; 1] {
         let order = ServerTokenOrder {
             identity: "web1".to_owned(),
             public_key: "ab".repeat(32),

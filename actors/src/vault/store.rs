@@ -31,7 +31,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 
 use super::certificates::Certifier;
 use super::files::{NatsCredentials, Token, WatchedFile, key_matches_token, parse_verify_key};
-use super::server_tokens::{ServerTokenCache, ShownToken, VerifiedServerToken};
+use super::server_tokens::{PresentedToken, ServerTokenCache, VerifiedServerToken};
 use super::settings::PROVISIONER_USER;
 use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, issued, tls};
 use crate::vault::settings::VaultSettings;
@@ -226,7 +226,7 @@ impl Store {
 
     pub(super) fn verify_server_tokens(
         &self,
-        shown: &[ShownToken],
+        shown: &[PresentedToken],
     ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
         Ok(self.server_tokens.verify(shown, &self.verify_key()?, self.environment.now()))
     }

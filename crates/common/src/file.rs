@@ -21,11 +21,11 @@ pub const DATA_FILE: u64 = 16 << 20;
 
 /// Reads a file. Fails with [`ErrorKind::FileTooLarge`] if it has more than `limit` bytes.
 pub fn read_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    read_open(&File::open(path)?, limit)
+    read_open_file(&File::open(path)?, limit)
 }
 
 /// Like [`read_bytes`], for an open file.
-pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+pub fn read_open_file(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let length = file.metadata()?.len();
     if length > limit {
         return Err(too_large(limit));

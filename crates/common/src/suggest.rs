@@ -6,14 +6,14 @@ const MAX_COMPARED_CHARS: usize = 256;
 /// Names that are further apart than a few edits need this Jaro-Winkler similarity, which an abbreviation reaches.
 const MIN_SIMILARITY: f64 = 0.88;
 
-/// Returns the known name closest to `name`: one that it [`misspells`], or else one that is very similar.
+/// Returns the known name closest to `name`: one that it [`find_misspelled`], or else one that is very similar.
 pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     closest(name, known, MIN_SIMILARITY)
 }
 
 /// Returns the known name that is at most two edits away (one if `name` has at most four characters). Case is
 /// ignored. For names that may be valid although they are not known.
-pub fn misspells<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn find_misspelled<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     closest(name, known, 1.0)
 }
 

@@ -76,7 +76,7 @@ impl JoinRequest {
 
     /// Whether the machine has the private keys. Otherwise, removing it could revoke the keys of somebody
     /// else.
-    pub fn has_its_keys(&self) -> bool {
+    pub fn proves_key_possession(&self) -> bool {
         let keys = [self.keys.client, self.keys.engine, self.keys.vault];
         keys.into_iter()
             .zip(&self.possession)

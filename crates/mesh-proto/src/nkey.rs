@@ -90,11 +90,11 @@ fn crc16(bytes: &[u8]) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signature::public_of;
+    use crate::signature::public_key_of_seed;
 
     #[test]
     fn keys_have_the_form_of_nats() {
-        let key = public_of(&[7; 32]);
+        let key = public_key_of_seed(&[7; 32]);
         let text = key.to_string();
         assert_eq!(text.len(), 56);
         assert_eq!(text.parse(), Ok(key));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::encode;
 use super::revision::BatchId;
-use super::rollout::TextId;
+use super::rollout::ShortDigest;
 use super::vault::SecretName;
 
 /// The `kind` of the missing value that a module reports while it has a newer revision than the declared one.
@@ -58,9 +58,9 @@ pub struct ModuleHistory {
 impl ModuleHistory {
     /// The digest leaves out the oldest change. For a module that an earlier release has stored, that change
     /// is the serial number of the whole declaration, which rises with the changes of other modules too.
-    pub fn id(&self) -> TextId {
+    pub fn id(&self) -> ShortDigest {
         let later_changes = self.changes.get(1..).unwrap_or_default();
-        TextId::of(encode(&(later_changes, &self.secrets, self.batch, self.is_rolling_out)))
+        ShortDigest::of(encode(&(later_changes, &self.secrets, self.batch, self.is_rolling_out)))
     }
 }
 

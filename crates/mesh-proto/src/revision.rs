@@ -18,7 +18,7 @@ use super::FieldError;
 use super::message::{decode, encode};
 use super::plan::{FilePlan, Plan};
 use super::restore::ModuleHistory;
-use super::rollout::TextId;
+use super::rollout::ShortDigest;
 use super::vault::GetReply;
 
 /// The name of the [`Manifest`] among a module's entries in the config bucket.
@@ -38,9 +38,9 @@ pub struct BatchId(pub u64);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The digest of the assignment.
-    pub plan: TextId,
+    pub plan: ShortDigest,
     /// The digests of the declared config values.
-    pub values: BTreeMap<String, TextId>,
+    pub values: BTreeMap<String, ShortDigest>,
     pub batch: BatchId,
     /// A rollback has brought this revision back, so earlier files may have to be restored. The inputs can't
     /// show that, because a `config unset` can lead to the same ones.
@@ -55,8 +55,8 @@ pub struct Manifest {
 
 impl Manifest {
     /// Identifies the values and the batch.
-    pub fn values_id(&self) -> TextId {
-        TextId::of(encode(&(&self.values, self.batch)))
+    pub fn values_id(&self) -> ShortDigest {
+        ShortDigest::of(encode(&(&self.values, self.batch)))
     }
 }
 
@@ -210,7 +210,7 @@ pub struct ListedModule {
     pub batches: ModuleBatches,
     /// Identifies the last [`ModuleHistory`] that the vault was given. `None` before the first.
     #[serde(default)]
-    pub history: Option<TextId>,
+    pub history: Option<ShortDigest>,
     /// The secrets that the vault withholds because they belong to a revision that the declaration has lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub newer_secrets: Vec<String>,
@@ -230,7 +230,7 @@ pub enum BatchRequest {
         active: ActiveBatches,
         declared: Vec<BatchId>,
         #[serde(default)]
-        expected_history: Option<TextId>,
+        expected_history: Option<ShortDigest>,
         #[serde(default)]
         history: Option<Box<ModuleHistory>>,
     },

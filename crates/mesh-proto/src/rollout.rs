@@ -201,11 +201,11 @@ pub struct HealthRequest {
     pub status_poll: bool,
     /// In a status poll: the `inputs_id` of each module that the machine should have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub declared: BTreeSet<TextId>,
+    pub declared: BTreeSet<ShortDigest>,
     /// The `state` of the `StatusPollReply` that the sender has kept. If it is set, the reply is a
     /// `RecheckReply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub known: Option<TextId>,
+    pub known: Option<ShortDigest>,
     /// Set by every sender that can read a `ChangeHealth`. Clients of 0.6.0 only send one if it is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_verdict: bool,
@@ -222,9 +222,9 @@ pub struct HealthRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleAnswer {
     /// Digest of the assignment.
-    pub plan: TextId,
+    pub plan: ShortDigest,
     /// Digests of the config values.
-    pub values: BTreeMap<String, TextId>,
+    pub values: BTreeMap<String, ShortDigest>,
     /// Versions of the secrets in use.
     pub secrets: BTreeMap<String, u64>,
     /// Units and checks count as they were last observed.
@@ -233,15 +233,15 @@ pub struct ModuleAnswer {
 
 /// A short digest: the first 64 bits of a SHA-256 hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TextId(pub u64);
+pub struct ShortDigest(pub u64);
 
-impl TextId {
+impl ShortDigest {
     pub fn of(text: impl AsRef<[u8]>) -> Self {
         Self::from(&Digest::of(text.as_ref()))
     }
 }
 
-impl From<&Digest> for TextId {
+impl From<&Digest> for ShortDigest {
     fn from(digest: &Digest) -> Self {
         Self(digest.first_bits())
     }

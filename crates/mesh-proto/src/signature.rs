@@ -74,7 +74,7 @@ pub fn sign(seed: &[u8; 32], serial: u64, subject: &str, body: &[u8]) -> String 
 }
 
 /// The public key that belongs to a seed.
-pub fn public_of(seed: &[u8; 32]) -> PublicNkey {
+pub fn public_key_of_seed(seed: &[u8; 32]) -> PublicNkey {
     PublicNkey::user(SigningKey::from_bytes(seed).verifying_key().to_bytes())
 }
 
@@ -160,7 +160,7 @@ mod tests {
         let header = sign(&SEED, 7, SUBJECT, b"{}");
         assert!(header.starts_with("v1.U"));
         let check = |header: Option<&str>, subject: &str, body: &[u8], expected| {
-            assert_eq!(verify(header, &[public_of(&SEED)], subject, body), expected);
+            assert_eq!(verify(header, &[public_key_of_seed(&SEED)], subject, body), expected);
         };
         check(Some(&header), SUBJECT, b"{}", Ok(7));
         check(Some(&header), SUBJECT, b"{ }", Err(SignatureError::Mismatch));

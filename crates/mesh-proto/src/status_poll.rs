@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::nkey::PublicNkey;
 use super::restore::NewerInputs;
-use super::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use super::rollout::{ModuleAnswer, ModuleHealth, ShortDigest};
 use super::version::ProgramVersion;
 
 /// What the vault gives as the current version of a secret that it denies to a machine. No real version is
@@ -27,11 +27,11 @@ pub struct RecheckReply {
 /// sorted by name.
 pub fn inputs_id<'a>(
     module: &str,
-    plan: TextId,
-    values: impl Iterator<Item = (&'a String, &'a TextId)>,
-) -> TextId {
+    plan: ShortDigest,
+    values: impl Iterator<Item = (&'a String, &'a ShortDigest)>,
+) -> ShortDigest {
     let mut bytes = Vec::new();
-    let mut add = |name: &str, id: TextId| {
+    let mut add = |name: &str, id: ShortDigest| {
         bytes.extend_from_slice(&(name.len() as u64).to_be_bytes());
         bytes.extend_from_slice(name.as_bytes());
         bytes.extend_from_slice(&id.0.to_be_bytes());
@@ -41,7 +41,7 @@ pub fn inputs_id<'a>(
     for (name, id) in values {
         add(name, *id);
     }
-    TextId::of(bytes)
+    ShortDigest::of(bytes)
 }
 
 /// What a client has at this moment.
@@ -77,7 +77,7 @@ pub struct StatusPollReply {
     pub starting: bool,
     /// Changes whenever anything else in the reply does. `None` if the reply must not be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<TextId>,
+    pub state: Option<ShortDigest>,
 }
 
 /// Why a module is not applied, where its [`ModuleHealth`] doesn't say enough.
@@ -104,7 +104,7 @@ pub enum Cause {
 
 impl StatusPollReply {
     /// Leaves out what the sender of the request already knows.
-    pub fn shorten(&mut self, declared: &BTreeSet<TextId>) {
+    pub fn shorten(&mut self, declared: &BTreeSet<ShortDigest>) {
         for (module, answer) in std::mem::take(&mut self.modules) {
             let is_applied = matches!(answer.health, ModuleHealth::Applied(_));
             if is_applied && declared.contains(&inputs_id(&module, answer.plan, answer.values.iter())) {

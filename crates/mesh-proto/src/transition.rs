@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{decode, encode};
 use super::nkey::PublicNkey;
-use super::rollout::TextId;
+use super::rollout::ShortDigest;
 use super::signature::{SignatureError, sign, verify};
 
 /// The header: a signature, a space, and the JSON of a [`Transition`] in base64.
@@ -49,11 +49,11 @@ pub struct Transition {
     /// The digests of the paths that were only declared by a revision that was rolled back. A rollback
     /// without this list applies to all paths.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub undone: Option<BTreeSet<TextId>>,
+    pub undone: Option<BTreeSet<ShortDigest>>,
     /// The digests of the paths that have left with `--keep-files`, in this change or an earlier one. A machine
     /// may only see the latest entry.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub kept: BTreeSet<TextId>,
+    pub kept: BTreeSet<ShortDigest>,
     /// This plan or an earlier one has dropped a file, so the machine may wait for `--restore` or `--keep-files`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_dropped_files: bool,
@@ -66,12 +66,12 @@ pub struct Handover {
     /// The handover is over when the machine has an entry of that module with at least this serial number.
     pub serial: u64,
     /// The digests of the paths. `None` if there are too many to list; then it applies to all.
-    pub paths: Option<BTreeSet<TextId>>,
+    pub paths: Option<BTreeSet<ShortDigest>>,
 }
 
 impl Handover {
     pub fn covers(&self, path: &str) -> bool {
-        self.paths.as_ref().is_none_or(|paths| paths.contains(&TextId::of(path)))
+        self.paths.as_ref().is_none_or(|paths| paths.contains(&ShortDigest::of(path)))
     }
 }
 
@@ -84,14 +84,19 @@ pub struct Arrival {
 
 impl Transition {
     /// Records the paths that stay on the machine although the plan no longer declares them.
-    pub fn note_kept(&mut self, old: &Self, old_paths: &BTreeSet<TextId>, new_paths: &BTreeSet<TextId>) {
+    pub fn note_kept(
+        &mut self,
+        old: &Self,
+        old_paths: &BTreeSet<ShortDigest>,
+        new_paths: &BTreeSet<ShortDigest>,
+    ) {
         let newly_kept = old_paths.iter().filter(|_| self.cause == ChangeCause::Keep);
         self.kept =
             old.kept.iter().chain(newly_kept).filter(|path| !new_paths.contains(path)).copied().collect();
     }
 
     pub fn keeps(&self, path: &str) -> bool {
-        self.kept.contains(&TextId::of(path))
+        self.kept.contains(&ShortDigest::of(path))
     }
 
     /// Whether a rollback removes this path. Other paths had already left the plan before the change that is
@@ -99,7 +104,7 @@ impl Transition {
     pub fn undoes(&self, path: &str) -> bool {
         self.undone
             .as_ref()
-            .map_or(self.cause == ChangeCause::Rollback, |paths| paths.contains(&TextId::of(path)))
+            .map_or(self.cause == ChangeCause::Rollback, |paths| paths.contains(&ShortDigest::of(path)))
     }
 
     /// The header for the entry with this serial number and subject; `None` if there is nothing to say.
@@ -161,7 +166,7 @@ fn signed_subject(subject: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signature::public_of;
+    use crate::signature::public_key_of_seed;
 
     const SEED: [u8; 32] = [7; 32];
 
@@ -169,7 +174,8 @@ mod tests {
     fn header_belongs_to_one_entry() {
         let transition = Transition { cause: ChangeCause::Rollback, ..Transition::default() };
         let header = transition.clone().header(&SEED, 7, "a.b").unwrap();
-        let check = |seed, serial, subject| Transition::verify(&header, &[public_of(seed)], serial, subject);
+        let check =
+            |seed, serial, subject| Transition::verify(&header, &[public_key_of_seed(seed)], serial, subject);
 
         assert_eq!(Transition::read(&header), Some(transition));
         assert_eq!(check(&SEED, 7, "a.b"), Ok(()));
@@ -180,7 +186,7 @@ mod tests {
 
     #[test]
     fn many_paths_fit_a_header() {
-        let paths = Some((0..900).map(|number| TextId::of(format!("/{number}"))).collect());
+        let paths = Some((0..900).map(|number| ShortDigest::of(format!("/{number}"))).collect());
         let gives = vec![Handover { module: "b".to_owned(), serial: 1, paths }; 5];
         let header = Transition { gives, ..Transition::default() }.header(&SEED, 7, "a.b").unwrap();
 

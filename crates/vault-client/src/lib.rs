@@ -18,7 +18,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_common::file::{decode, read_open};
+use quartermaster_common::file::{decode, read_open_file};
 use url::{Host, Url};
 use zeroize::Zeroizing;
 
@@ -92,7 +92,7 @@ pub fn read_credential(path: &Path, is_private: IsPrivate) -> Result<Zeroizing<S
     if !is_private(path, mode) {
         return Err(SetupError::TooOpen { path: path.display().to_string(), mode });
     }
-    let bytes = read_open(&handle, MAX_CREDENTIAL).map_err(file_error)?;
+    let bytes = read_open_file(&handle, MAX_CREDENTIAL).map_err(file_error)?;
     let mut text = decode(&bytes).map_err(|error| file_error(std::io::Error::other(error)))?;
     let length = text.trim_end_matches(['\r', '\n']).len();
     text.truncate(length);

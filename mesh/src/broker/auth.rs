@@ -64,12 +64,14 @@ pub(crate) async fn connect(
     credentials: Credentials,
 ) -> Result<BrokerConnection, BrokerError> {
     let connected = BrokerConnection::connect_as(servers, account.clone(), credentials, false).await;
-    recent_enough(connected.map_err(|source| BrokerError::connect(servers, &account, source))?)
+    require_supported_broker(connected.map_err(|source| BrokerError::connect(servers, &account, source))?)
 }
 
 /// Refuses a broker that is too old. One that is not connected yet is not checked.
-pub(crate) fn recent_enough(connection: BrokerConnection) -> Result<BrokerConnection, BrokerError> {
-    match connection.too_old() {
+pub(crate) fn require_supported_broker(
+    connection: BrokerConnection,
+) -> Result<BrokerConnection, BrokerError> {
+    match connection.version_error() {
         Some(why) => Err(BrokerError::TooOld(why)),
         None => Ok(connection),
     }

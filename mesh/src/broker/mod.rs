@@ -282,7 +282,7 @@ impl BrokerConnection {
     /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token, so
     /// machines that have joined can't read their entries. Below 2.10, it can't tell a consumer that exists from
     /// a new one.
-    pub(crate) fn too_old(&self) -> Option<String> {
+    pub(crate) fn version_error(&self) -> Option<String> {
         let (minor, mesh) = if self.has_jwt { (11, "a mesh with its own broker") } else { (10, "a mesh") };
         if !self.is_connected() || self.client.is_server_compatible(2, minor, 0) {
             return None;
@@ -293,7 +293,7 @@ impl BrokerConnection {
     }
 
     fn log_old_broker_once(&self) {
-        let Some(error) = self.too_old() else { return };
+        let Some(error) = self.version_error() else { return };
 
         let last_logged = std::mem::replace(&mut *self.logged_version_error.lock(), error.clone());
         if last_logged != error {
@@ -379,7 +379,7 @@ impl BrokerConnection {
     /// Returns the broker's last refusal since the connection was established, or the reason why there is no
     /// connection. The text comes from the broker and names the subject if a permission is missing.
     pub fn refused(&self) -> Option<String> {
-        self.too_old().or_else(|| self.refused.borrow().as_ref().map(|refusal| refusal.text.clone()))
+        self.version_error().or_else(|| self.refused.borrow().as_ref().map(|refusal| refusal.text.clone()))
     }
 
     fn has_refused(&self, kind: RefusalKind) -> bool {

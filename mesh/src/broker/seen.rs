@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quartermaster_common::durable;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::signature::{HEADER, SignatureError, verify};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -76,22 +76,22 @@ pub(crate) struct RenderedRevision {
     /// The serial number of the module's last change at that time.
     pub change: u64,
     /// Identifies the plan and the values.
-    pub inputs: TextId,
+    pub inputs: ShortDigest,
     /// Identifies the secrets. It is derived with the machine's key for digests. Nothing reads it, but 0.6.0
     /// can't open the file without it after a downgrade.
     #[serde(default)]
-    pub secrets: TextId,
+    pub secrets: ShortDigest,
 }
 
 /// What the files of a module were rendered from. All digests are derived with the machine's key for digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RenderedInputs {
     /// The module's own secrets, by name.
-    pub secrets: BTreeMap<String, TextId>,
+    pub secrets: BTreeMap<String, ShortDigest>,
     /// The items of other modules, by contributor.
-    pub items: BTreeMap<String, TextId>,
+    pub items: BTreeMap<String, ShortDigest>,
     /// The plan and all other values.
-    pub others: TextId,
+    pub others: ShortDigest,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -417,7 +417,7 @@ impl SeenVersions {
 mod tests {
 
     use async_nats::HeaderMap;
-    use quartermaster_mesh_proto::signature::{public_of, sign};
+    use quartermaster_mesh_proto::signature::{public_key_of_seed, sign};
 
     use super::*;
 
@@ -501,7 +501,7 @@ mod tests {
     fn an_old_entry_is_not_believed_after_a_signed_removal() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("seen.json");
-        let pins = [public_of(&SEED)];
+        let pins = [public_key_of_seed(&SEED)];
         let seen = SeenVersions::open(file.clone());
         let verify_and_record_entry = |seen: &SeenVersions, entry: &StreamEntry| {
             seen.verify_and_record_entry(&pins, "web1.forge", entry)

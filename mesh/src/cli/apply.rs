@@ -16,7 +16,7 @@ use quartermaster_common::suggest::{hint, near};
 use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::plan::JinjaRules;
 use quartermaster_mesh_proto::revision::module_of;
-use quartermaster_mesh_proto::rollout::{StagedSecret, TextId};
+use quartermaster_mesh_proto::rollout::{ShortDigest, StagedSecret};
 use serde_json::json;
 
 use super::arrival::{Arrival, UncheckedArgs};
@@ -494,7 +494,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
 async fn roll_out_secrets(
     operator: &Operator,
     secrets: &[StagedSecret],
-    fingerprints: BTreeMap<&String, TextId>,
+    fingerprints: BTreeMap<&String, ShortDigest>,
     done: &mut ChangeOutcome,
 ) -> Result<(), MeshError> {
     let mut more = start_rollouts(operator, secrets).await?;

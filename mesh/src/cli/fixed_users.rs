@@ -30,7 +30,7 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::preview::check_direct_write;
 use crate::operator::{
-    AssignResult, OwnBroker, Selection, Site, assign_with, assigned_plans, check_assignment, needs,
+    AssignResult, OwnBrokerSite, Selection, Site, assign_with, assigned_plans, check_assignment, needs,
     remove_assignment, set_config, unset_config,
 };
 
@@ -39,7 +39,7 @@ pub(super) struct FixedUsersMesh<'a> {
 }
 
 impl Mesh for FixedUsersMesh<'_> {
-    fn own_broker(&self) -> Result<OwnBroker, MeshError> {
+    fn own_broker(&self) -> Result<OwnBrokerSite, MeshError> {
         Err(MeshError::NoOwnBroker)
     }
 

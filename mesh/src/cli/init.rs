@@ -26,9 +26,9 @@ use crate::control::state::{EntryScope, deliver};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
-    BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, MeshKind, OwnBroker, PreparedStore,
-    SignedAgain, Site, TlsRequest, User, configuration, create_missing_stores, prepare, register,
-    restore_copies, sign_again,
+    BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, MeshKind, OwnBrokerSite,
+    PreparedStore, SignedAgain, Site, TlsRequest, User, configuration, create_missing_stores, prepare,
+    restore_copies, sign_again, write_registry,
 };
 
 #[derive(Debug, Clone, clap::Args)]
@@ -162,7 +162,7 @@ async fn save_options(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Res
         args.broker.is_some() && (before.broker.is_none() || settings.servers != before.servers);
     if let Some(broker_settings) = &mut settings.broker {
         let is_cluster = has_new_brokers
-            && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
+            && settings.servers.as_deref().is_some_and(|servers| OwnBrokerSite::broker_count(servers) >= 3);
         let default_replicas = if is_cluster { 3 } else { 1 };
         broker_settings.replicas =
             broker_settings.replicas.max(args.replicas.map_or(default_replicas, usize::from));
@@ -261,7 +261,7 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
 
     let settings = site.settings()?;
     let broker = site.write_broker()?;
-    let own_broker = OwnBroker::open(&site)?;
+    let own_broker = OwnBrokerSite::open(&site)?;
     let signer = site.signer()?;
     let output = InitOutput {
         site: &site_args.site,
@@ -308,7 +308,7 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         ));
     }
 
-    let kinds = register(&connection, &signer, box_key.as_deref(), args.anew).await?;
+    let kinds = write_registry(&connection, &signer, box_key.as_deref(), args.anew).await?;
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     output.print_result(&stores, &kinds, &upgrade, out);
     Ok(Exit::Success)
@@ -334,8 +334,8 @@ impl InitOutput<'_> {
     }
 
     /// Says how to get a broker running with the files that were just written.
-    fn print_next_step(&self, own_broker: Option<&OwnBroker>, out: &mut Out) {
-        for file in own_broker.map_or_default(OwnBroker::outdated_configurations) {
+    fn print_next_step(&self, own_broker: Option<&OwnBrokerSite>, out: &mut Out) {
+        for file in own_broker.map_or_default(OwnBrokerSite::outdated_configurations) {
             warn([format!(
                 "{} lacks an address or the TLS settings for the other brokers of the cluster: add them, or \
                  delete the file and run `init` again",
@@ -343,7 +343,7 @@ impl InitOutput<'_> {
             )]);
         }
 
-        let files = own_broker.map_or_default(OwnBroker::configurations);
+        let files = own_broker.map_or_default(OwnBrokerSite::configurations);
         let next = if own_broker.is_some() {
             let commands: Vec<_> = files
                 .iter()

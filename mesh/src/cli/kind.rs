@@ -23,13 +23,13 @@ use super::status::Findings;
 use super::values::ConfigArgs;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
-use crate::operator::{OwnBroker, Selection, Site};
+use crate::operator::{OwnBrokerSite, Selection, Site};
 
 pub(super) type MeshFuture<'a, T> = LocalBoxFuture<'a, Result<T, MeshError>>;
 
 /// What the two kinds of mesh do differently. Changes print their results.
 pub(super) trait Mesh {
-    fn own_broker(&self) -> Result<OwnBroker, MeshError>;
+    fn own_broker(&self) -> Result<OwnBrokerSite, MeshError>;
 
     fn assign<'a>(
         &'a self,
@@ -78,7 +78,7 @@ pub(super) trait Mesh {
 
 impl SiteArgs {
     pub(super) fn mesh(&self) -> Result<Box<dyn Mesh + '_>, MeshError> {
-        let Some(mut broker) = OwnBroker::open(&Site::open(&self.site)?)? else {
+        let Some(mut broker) = OwnBrokerSite::open(&Site::open(&self.site)?)? else {
             return Ok(Box::new(FixedUsersMesh { site_args: self }));
         };
 
@@ -86,7 +86,7 @@ impl SiteArgs {
         Ok(Box::new(OwnBrokerMesh { site_args: self, broker }))
     }
 
-    pub(super) fn own_broker(&self) -> Result<OwnBroker, MeshError> {
+    pub(super) fn own_broker(&self) -> Result<OwnBrokerSite, MeshError> {
         self.mesh()?.own_broker()
     }
 }

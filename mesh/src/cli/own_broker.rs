@@ -20,12 +20,12 @@ use super::values::ConfigArgs;
 use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, with_node};
 use crate::error::MeshError;
 use crate::operator::{
-    Intent, Operator, OwnBroker, Selection, check_assignment, create_missing_stores, register,
+    Intent, Operator, OwnBrokerSite, Selection, check_assignment, create_missing_stores, write_registry,
 };
 
 pub(super) struct OwnBrokerMesh<'a> {
     pub site_args: &'a SiteArgs,
-    pub broker: OwnBroker,
+    pub broker: OwnBrokerSite,
 }
 
 impl OwnBrokerMesh<'_> {
@@ -35,7 +35,7 @@ impl OwnBrokerMesh<'_> {
 }
 
 impl Mesh for OwnBrokerMesh<'_> {
-    fn own_broker(&self) -> Result<OwnBroker, MeshError> {
+    fn own_broker(&self) -> Result<OwnBrokerSite, MeshError> {
         Ok(self.broker.clone())
     }
 
@@ -61,7 +61,7 @@ impl Mesh for OwnBrokerMesh<'_> {
             // streams, and the registry, which says where each kind of value is and has the vault's public
             // key.
             let box_key = operator.box_key_unless_registered().await?;
-            register(&connection, &broker.controller, box_key.as_deref(), false).await?;
+            write_registry(&connection, &broker.controller, box_key.as_deref(), false).await?;
             create_missing_stores(connections, broker.settings.replicas).await?;
 
             // The text names no machine, so that a group can share it.

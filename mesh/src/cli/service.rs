@@ -109,11 +109,12 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
             server.serve(move || metrics.refresh(&running));
         }
 
-        reporter = start_systemd_reporter(running.heartbeat.clone(), move || match connection.too_old() {
-            Some(problem) => problem,
-            None if connection.is_connected() => "connected".to_owned(),
-            None => "waiting for the broker".to_owned(),
-        });
+        reporter =
+            start_systemd_reporter(running.heartbeat.clone(), move || match connection.version_error() {
+                Some(problem) => problem,
+                None if connection.is_connected() => "connected".to_owned(),
+                None => "waiting for the broker".to_owned(),
+            });
 
         let Some(page) = page else { return };
         if let Ok(address) = page.local_addr() {

@@ -10,7 +10,7 @@ use quartermaster_common::telemetry::plain_text;
 use quartermaster_mesh_proto::accounts::Account;
 use serde_json::Value;
 
-use crate::broker::auth::recent_enough;
+use crate::broker::auth::require_supported_broker;
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::cli::daemon::print_error;
 use crate::error::MeshError;
@@ -58,7 +58,7 @@ impl SiteArgs {
         let connection = BrokerConnection::connect_once(settings)
             .await
             .map_err(|source| BrokerError::connect(&servers, account, source))?;
-        Ok((site, recent_enough(connection)?))
+        Ok((site, require_supported_broker(connection)?))
     }
 
     /// Connects to the mesh's own broker, which may have just been started for the first time. Fails for the

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{MissingReason, Outcome};
 use quartermaster_mesh_proto::restore::{DECLARATION, NewerInputs, lacks_change};
 use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{esc, key};
 use quartermaster_mesh_render::check::NeededValue;
@@ -46,8 +46,8 @@ impl RenderedRevision {
 
         Some(Self {
             change: *manifest.changes.last()?,
-            inputs: TextId::of(encode(&(manifest.plan, &manifest.values))),
-            secrets: TextId::of(digests.as_bytes()),
+            inputs: ShortDigest::of(encode(&(manifest.plan, &manifest.values))),
+            secrets: ShortDigest::of(digests.as_bytes()),
         })
     }
 
@@ -127,8 +127,8 @@ mod tests {
     fn older_declaration_does_not_replace_the_values() {
         let revision = |change, inputs, secrets| RenderedRevision {
             change,
-            inputs: TextId(inputs),
-            secrets: TextId(secrets),
+            inputs: ShortDigest(inputs),
+            secrets: ShortDigest(secrets),
         };
 
         for (why, next, expected) in [

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::{BatchId, MANIFEST, Manifest, SecretContext};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::check::NeededValue;
@@ -188,7 +188,7 @@ impl NodeState {
         match manifest {
             // A `scope` marks an assignment that was written with a manifest, so that is still on its way.
             None if assigned.scope.is_some() => Err(MissingPart::Manifest),
-            Some(manifest) if manifest.plan != TextId::from(&assigned.digest) => Err(MissingPart::Plan),
+            Some(manifest) if manifest.plan != ShortDigest::from(&assigned.digest) => Err(MissingPart::Plan),
             manifest => Ok(manifest),
         }
     }
@@ -206,7 +206,7 @@ impl NodeState {
         let expected = manifest.values.get(name).copied();
 
         // What others write into the bucket is part of no revision.
-        if is_direct || stored.map(TextId::of) == expected {
+        if is_direct || stored.map(ShortDigest::of) == expected {
             return Ok(());
         }
         if expected.is_some() {

@@ -8,7 +8,7 @@ use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::auth::{Connections, recent_enough};
+use crate::broker::auth::{Connections, require_supported_broker};
 use crate::broker::{BrokerCa, BrokerConnection, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
@@ -64,8 +64,12 @@ impl ServeSettings {
     /// With `is_retried`, a broker that is unavailable is no error, and is connected to in the background.
     /// A connected broker whose version is too old is refused.
     pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
-        let mesh = recent_enough(self.connect_account(Account::Service, &self.mesh_jwt, is_retried).await?)?;
-        let state = recent_enough(self.connect_account(Account::State, &self.state_jwt, is_retried).await?)?;
+        let mesh = require_supported_broker(
+            self.connect_account(Account::Service, &self.mesh_jwt, is_retried).await?,
+        )?;
+        let state = require_supported_broker(
+            self.connect_account(Account::State, &self.state_jwt, is_retried).await?,
+        )?;
         Ok(Connections { mesh, state })
     }
 

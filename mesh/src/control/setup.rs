@@ -298,7 +298,7 @@ fn history_difference(config: &stream::Config) -> Option<String> {
 /// Writes the registry entries that are missing, invalid or not signed with this key, and updates those of
 /// the vault if `box_key`, the public key for encrypting values to it, has changed. `reset` resets all
 /// entries to their defaults. Returns the kinds that were written.
-pub async fn register(
+pub async fn write_registry(
     connection: &BrokerConnection,
     signer: &SigningNkey,
     box_key: Option<&str>,

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RevisionId};
 use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::absent::deletion_job;
 use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
@@ -78,7 +78,7 @@ impl FileWriter {
     }
 
     /// The current revision was written with this plan, so neither needs a checkpoint.
-    pub(super) fn end_checkpoint(&mut self, module: &str, plan: TextId) -> Result<(), DatabaseError> {
+    pub(super) fn end_checkpoint(&mut self, module: &str, plan: ShortDigest) -> Result<(), DatabaseError> {
         // A plan that was blocked before any value was read has a checkpoint without values.
         let whole_plan = RevisionId { plan, values: None };
         let mut checkpoints = self.database().checkpoints(module).to_vec();

@@ -338,7 +338,10 @@ pub(super) fn without_engine_part(
     // If somebody has copied a secret into the rest of the file, the old attributes could expose it.
     let current = found.attributes;
     let restored = record.replaced.restore(current);
-    if restored != current && record.is_private && record.claims().has_trace(managed.format, &content, b"") {
+    if restored != current
+        && record.is_private
+        && record.claims().may_contain_secret(managed.format, &content, b"")
+    {
         return Ok(Remains::File(FileState::new(content, current), RemovalOutcome::StillPrivate));
     }
 

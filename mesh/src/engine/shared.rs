@@ -50,7 +50,7 @@ pub(super) fn has_leftover_secret(record: &FileRecord, content: &[u8]) -> bool {
 
     let rest = managed::withdraw(managed, &record.module, content, &record.claims());
     match rest {
-        Ok(rest) => record.claims().has_trace(managed.format, &rest, b""),
+        Ok(rest) => record.claims().may_contain_secret(managed.format, &rest, b""),
         // A damaged file can't be shown to be free of secrets.
         Err(_) => true,
     }
@@ -74,7 +74,7 @@ impl SharedFile<'_> {
         if let Some(previous) = self.previous
             && previous.write == WriteMode::Owned
         {
-            new.ours.own_all();
+            new.ours.forget_original_texts();
             record.created = previous.created;
         }
         // Note the new values of a fragment with a secret, so that copies of them are recognized later.
@@ -89,7 +89,7 @@ impl SharedFile<'_> {
         let Some((target, attributes)) = self.found else { return Ok(new.content) };
 
         // Withdrawing and merging again may change only the layout, which is no reason to write the file.
-        if withdrawn.is_some() && managed::means_the_same(self.managed.format, target, &new.content) {
+        if withdrawn.is_some() && managed::has_same_settings(self.managed.format, target, &new.content) {
             new.content = target.to_vec();
         }
 
@@ -133,7 +133,7 @@ impl SharedFile<'_> {
         }
 
         let Some(previous) = self.previous.filter(|previous| previous.is_private) else { return };
-        if previous.claims().has_trace(self.managed.format, content, fragment) {
+        if previous.claims().may_contain_secret(self.managed.format, content, fragment) {
             // A copy of the secret remains, so the old mode must never come back.
             record.replaced.mode = None;
         } else {

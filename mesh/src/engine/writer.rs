@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, FileReply, RenderedFile};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::database::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase};
 use super::disk::{Accounts, DirectoryCache, FilePath, Roots, sweep};
@@ -160,7 +160,7 @@ impl FileWriter {
             self.hold_back(request, &mut change)?;
         } else if request.kind == RequestKind::Write {
             // This version could be written, so a rollback to it needs no saved files.
-            self.end_checkpoint(module, TextId::from(&request.plan.digest))?;
+            self.end_checkpoint(module, ShortDigest::from(&request.plan.digest))?;
             self.store.edit_change(module, |record| record.is_rollback_due = false)?;
         }
         if has_removals {

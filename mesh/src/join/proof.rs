@@ -183,7 +183,7 @@ impl JoinTrust {
         };
 
         // The new keys must have signed too. Otherwise, removing this machine could revoke somebody else's.
-        ensure(is_signed && request.has_its_keys(), ProofError::WrongSignature)
+        ensure(is_signed && request.proves_key_possession(), ProofError::WrongSignature)
     }
 
     /// Whether the key of a certificate has signed the text. Fails unless a trusted CA has issued the

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use super::broker::NATS_ACCOUNTS;
 use super::succession::NEXT_KEY_FILE;
-use super::{Intent, MAX_JWT_SECONDS, OwnBroker, create_missing_stores};
+use super::{Intent, MAX_JWT_SECONDS, OwnBrokerSite, create_missing_stores};
 use crate::broker::auth::{Connections, connect, unverified_claims};
 use crate::broker::entries::{get_in_any_format, load, load_readable, save};
 use crate::broker::request::stream_config;
@@ -52,7 +52,7 @@ struct AccountKeys {
     revocations: BTreeMap<PublicNkey, i64>,
 }
 
-impl OwnBroker {
+impl OwnBrokerSite {
     /// Connects with the service's JWTs, and creates the buckets of a new broker. If the broker has other
     /// service keys than this directory, the older side catches up; for [`Intent::Read`], only in memory.
     pub(crate) async fn connect(&mut self, intent: Intent) -> Result<Connections, MeshError> {
@@ -208,7 +208,7 @@ impl OwnBroker {
                 list.updated = list.updated.max(broker_claims.iat);
             }
             // A machine that has not proved that it owns its keys could have another machine's keys revoked.
-            for request in displaced.iter().filter(|request| request.has_its_keys()) {
+            for request in displaced.iter().filter(|request| request.proves_key_possession()) {
                 list.revoke(request.keys.client, until);
                 list.revoke(request.keys.engine, until);
             }

@@ -9,7 +9,7 @@ use quartermaster_mesh_proto::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
     read_assignment,
 };
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::signature::restoring;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
@@ -128,7 +128,7 @@ fn stored_plan(entries: &[BucketEntry]) -> Option<Plan> {
 
 /// What becomes of the files that leave the module when the plan `new` replaces the `stored` entry.
 fn transition(stored: &[BucketEntry], new: Option<&Plan>, removal: Removal) -> Transition {
-    let paths = |plan: Option<&Plan>| plan.into_iter().flat_map(Plan::paths).map(TextId::of).collect();
+    let paths = |plan: Option<&Plan>| plan.into_iter().flat_map(Plan::paths).map(ShortDigest::of).collect();
     let old = stored.iter().find_map(|row| Transition::read(row.transition.as_deref()?)).unwrap_or_default();
 
     let mut transition = Transition { cause: removal.cause().unwrap_or_default(), ..Transition::default() };

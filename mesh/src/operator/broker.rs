@@ -140,7 +140,7 @@ pub(super) const NATS_ACCOUNTS: [&str; 3] = ["system", "mesh", "state"];
 /// The site directory of a mesh with its own broker, with its settings and the controller's key. The keys of
 /// the broker's operator and accounts are all derived from that key.
 #[derive(Clone)]
-pub struct OwnBroker {
+pub struct OwnBrokerSite {
     pub site: Site,
     pub controller: SigningNkey,
     pub servers: String,
@@ -148,7 +148,7 @@ pub struct OwnBroker {
     pub settings: BrokerSettings,
 }
 
-impl OwnBroker {
+impl OwnBrokerSite {
     /// Returns `None` if the mesh uses a broker with a fixed list of users.
     pub fn open(site: &Site) -> Result<Option<Self>, MeshError> {
         let SiteSettings { servers: Some(servers), broker: Some(settings), broker_ca: ca, .. } =

@@ -11,7 +11,9 @@ use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_proto::choria::authority::{Authority, AuthorityError, CertificateTerms};
-use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, hosts, leads_to, validity};
+use quartermaster_proto::choria::certificate::{
+    CERTIFICATE, armour, blocks, chains_to_root, hosts, validity,
+};
 use rcgen::KeyPair;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -118,7 +120,7 @@ impl Site {
 
         let chain = blocks(&self.read_if_exists(BROKER_CERTIFICATE)?.unwrap_or_default(), CERTIFICATE);
         // At the time 0, no CA has expired.
-        let has_other_issuer = !chain.is_empty() && !leads_to(&chain, &[ca.der().to_vec()], 0);
+        let has_other_issuer = !chain.is_empty() && !chains_to_root(&chain, &[ca.der().to_vec()], 0);
         if asks_for_tls && (has_other_issuer || request.is_switch) {
             settings.broker_ca = None;
             return Ok(CertificateChange::Replaced);

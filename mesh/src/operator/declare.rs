@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, check_rendered_files, machine_names};
@@ -282,7 +282,7 @@ impl Operator {
         name: &str,
         module: &ModuleChange,
         secrets: &[(String, SecretValue)],
-    ) -> Option<TextId> {
+    ) -> Option<ShortDigest> {
         let secret_digests: BTreeMap<_, _> = secrets
             .iter()
             .filter(|(secret, _)| secret.split('/').nth(1) == Some(name))
@@ -290,7 +290,7 @@ impl Operator {
             .collect();
         let revision = module.revisions.revision(module.rollouts.declared_side()).id();
         let key = self.broker.derived_key(&format!("fingerprint {:x} {secret_digests:?}", revision.0));
-        (!secret_digests.is_empty()).then(|| TextId::of(key.public().to_string()))
+        (!secret_digests.is_empty()).then(|| ShortDigest::of(key.public().to_string()))
     }
 
     /// Stores the fingerprint in the rollout with this ID. The combination is being tried again, so it is no
@@ -299,7 +299,7 @@ impl Operator {
         &self,
         module: &str,
         id: Option<&str>,
-        fingerprint: TextId,
+        fingerprint: ShortDigest,
     ) -> Result<(), MeshError> {
         let note = |rollouts: &mut ModuleRollouts, _: &ModuleRevisions| {
             rollouts.rejected.retain(|known| *known != fingerprint);

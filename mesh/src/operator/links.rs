@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::plan::{OnChange, Plan, ProgramName, WriteMode};
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, TextId};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, ShortDigest};
 
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
@@ -31,7 +31,7 @@ enum Resource {
 /// The programs that a module notifies and the files that it writes, before and after a change.
 struct ModuleResources<'a> {
     revisions: Vec<&'a ModuleRevisions>,
-    by_plan: BTreeMap<TextId, BTreeSet<Resource>>,
+    by_plan: BTreeMap<ShortDigest, BTreeSet<Resource>>,
     /// The revision that counts in each of `revisions`.
     sides: Vec<Side>,
 }

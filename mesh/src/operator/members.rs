@@ -73,7 +73,7 @@ impl Operator {
         let mut candidates = pending.into_iter().chain(current);
         let request = candidates.find(|request| {
             request.keys.node == node
-                && key.is_none_or(|key| key == request.keys.client && request.has_its_keys())
+                && key.is_none_or(|key| key == request.keys.client && request.proves_key_possession())
         });
         let request = request.ok_or_else(|| {
             MeshError::refused(format!(
@@ -280,7 +280,7 @@ async fn member_to_remove(
 /// Fails unless the record and its keys belong to this machine. Otherwise, removing a machine could revoke
 /// the keys of somebody else.
 fn check_record_belongs_to(node: &str, member: &MeshMember) -> Result<(), MeshError> {
-    if member.node() != node || !member.request.has_its_keys() {
+    if member.node() != node || !member.request.proves_key_possession() {
         return Err(MeshError::refused(format!(
             "the membership record of {node} was modified on the broker"
         )));

@@ -1,10 +1,10 @@
 //! The logic of the operator's commands in `cli`: setting up a mesh, publishing to it and inspecting it.
 //!
 //! In reading order: the [`Site`], which is the operator's directory of keys, and the broker's [`configuration`],
-//! generated from them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives
+//! generated from them; creation of the buckets ([`prepare`]) and the registry ([`write_registry`]); template archives
 //! ([`bundle`], [`publish_archive`]); assignments of modules to machines ([`assign()`]); [`set_config`] and
 //! `bind`, which write values on behalf of their owners; and the state of the [`modules`]. A mesh with its
-//! [`OwnBroker`] also has [`members()`] and a declared state, which the `Operator` changes.
+//! [`OwnBrokerSite`] also has [`members()`] and a declared state, which the `Operator` changes.
 
 mod access;
 mod assign;
@@ -38,13 +38,13 @@ pub(crate) use crate::control::copies::{copy_archives, restore_copies};
 pub use crate::control::members::members;
 pub(crate) use crate::control::serve_settings::{MAX_JWT_SECONDS, ServeSettings};
 pub(crate) use crate::control::setup::{PreparedStore, create_missing_stores};
-pub use crate::control::setup::{prepare, register};
+pub use crate::control::setup::{prepare, write_registry};
 pub(crate) use assign::{
     AssignResult, assign_with, assigned_plans, check_assignment, check_names, encode_assignment, paths,
     remove_assignment,
 };
 pub use assign::{NewAssignment, assign, assign_unchecked, unassign};
-pub use broker::OwnBroker;
+pub use broker::OwnBrokerSite;
 pub(crate) use certificates::{
     BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, TlsRequest,
 };

@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use serde_json::{Value, json};
 
-use super::OwnBroker;
+use super::OwnBrokerSite;
 use super::broker::{FIXED_ISSUE_TIME, NATS_ACCOUNTS, jwt};
 use super::certificates::{CA_CERTIFICATE, tls_settings};
 use crate::broker::{is_local, wants_tls};
@@ -37,7 +37,7 @@ pub(super) fn addresses(servers: &str) -> Vec<(&str, u16)> {
     servers.split(',').map(address).collect()
 }
 
-impl OwnBroker {
+impl OwnBrokerSite {
     /// The number of brokers that machines know.
     pub(crate) fn broker_count(servers: &str) -> usize {
         addresses(servers).len()

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::plan::{Plan, WriteMode};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::ChangeCause;
 use quartermaster_mesh_proto::version::Release;
 
@@ -121,7 +121,7 @@ fn refuse_old_machines(
 struct ModulePlans<'a> {
     revisions: &'a ModuleRevisions,
     side: Side,
-    plans: BTreeMap<TextId, Plan>,
+    plans: BTreeMap<ShortDigest, Plan>,
 }
 
 impl<'a> ModulePlans<'a> {

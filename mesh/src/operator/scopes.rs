@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quartermaster_mesh_proto::revision::AssignmentScope;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::change::Targets;
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan};
@@ -29,9 +29,9 @@ pub(super) struct ScopedPlans<'a> {
     /// Which machine is in which groups, before and after the change.
     before: &'a Targets,
     after: &'a Targets,
-    facts: BTreeMap<TextId, PlanFacts>,
+    facts: BTreeMap<ShortDigest, PlanFacts>,
     /// Caches the ID that a plan gets with a scope.
-    scoped: BTreeMap<(TextId, AssignmentScope), TextId>,
+    scoped: BTreeMap<(ShortDigest, AssignmentScope), ShortDigest>,
 }
 
 impl<'a> ScopedPlans<'a> {
@@ -43,7 +43,7 @@ impl<'a> ScopedPlans<'a> {
         Self { revisions, before, after, facts: BTreeMap::new(), scoped: BTreeMap::new() }
     }
 
-    fn facts(&mut self, id: TextId) -> PlanFacts {
+    fn facts(&mut self, id: ShortDigest) -> PlanFacts {
         *self.facts.entry(id).or_insert_with(|| {
             let text = self.revisions.text(id);
             let plan = read_plan(text);
@@ -57,7 +57,7 @@ impl<'a> ScopedPlans<'a> {
         })
     }
 
-    fn with_groups(&mut self, id: TextId, targets: &Targets, node: &str) -> TextId {
+    fn with_groups(&mut self, id: ShortDigest, targets: &Targets, node: &str) -> ShortDigest {
         let scope = AssignmentScope { groups: self.facts(id).needs_groups.then(|| targets.groups(node)) };
 
         *self.scoped.entry((id, scope)).or_insert_with_key(|(_, scope)| {
@@ -67,7 +67,7 @@ impl<'a> ScopedPlans<'a> {
     }
 
     /// The plan with the groups that a machine has until its turn in a rollout.
-    fn plan_before_turn(&mut self, id: TextId, node: &str) -> TextId {
+    fn plan_before_turn(&mut self, id: ShortDigest, node: &str) -> ShortDigest {
         let targets = if self.facts(id).stages_groups { self.before } else { self.after };
         self.with_groups(id, targets, node)
     }
@@ -84,7 +84,7 @@ impl<'a> ScopedPlans<'a> {
     pub(crate) fn add_scopes(
         &mut self,
         node: &str,
-        current: Option<TextId>,
+        current: Option<ShortDigest>,
         old: &mut Inputs,
         new: &mut Inputs,
     ) {
@@ -127,7 +127,7 @@ impl<'a> ScopedPlans<'a> {
     }
 
     /// A machine's plan with other groups, if it gets them without a rollout.
-    fn regrouped_plan(&mut self, values: &Values, node: &str, inputs: &Inputs) -> Option<TextId> {
+    fn regrouped_plan(&mut self, values: &Values, node: &str, inputs: &Inputs) -> Option<ShortDigest> {
         let plan = *inputs.get(PLAN)?;
         let facts = self.facts(plan);
         // A scope is updated at once if that can't change files. A plan of an earlier release only gets one

@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::key::{LEADER, REGISTRY, ROLLOUTS};
 use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
 use quartermaster_mesh_proto::restore::ModuleLoss;
 
-use super::{OwnBroker, create_missing_stores, publish_archive, register};
+use super::{OwnBrokerSite, create_missing_stores, publish_archive, write_registry};
 use crate::broker::auth::Connections;
 use crate::broker::entries::{get, read_entries};
 use crate::control::members::has_pending_revocations;
@@ -38,7 +38,7 @@ pub(crate) enum Intent {
 }
 
 pub(crate) struct Operator {
-    pub broker: OwnBroker,
+    pub broker: OwnBrokerSite,
     pub connections: Connections,
     pub store: StateStore,
     /// `serve` answered the last time that the command waited for it.
@@ -51,7 +51,7 @@ pub(crate) struct Operator {
 
 impl Operator {
     /// Connects. The state of an earlier release or key is converted for a change, and refused for reading.
-    pub(crate) async fn connect(broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+    pub(crate) async fn connect(broker: OwnBrokerSite, intent: Intent) -> Result<Self, MeshError> {
         broker.state_copy().check()?;
 
         let mut operator = Self::log_in(broker, intent).await?;
@@ -60,7 +60,7 @@ impl Operator {
     }
 
     /// Connects even if the declaration or its copy can't be read, because a revocation needs neither.
-    pub(crate) async fn connect_to_revoke(broker: OwnBroker) -> Result<Self, MeshError> {
+    pub(crate) async fn connect_to_revoke(broker: OwnBrokerSite) -> Result<Self, MeshError> {
         let mut operator = Self::log_in(broker, Intent::Change).await?;
 
         let opened = match operator.store.copy.check() {
@@ -78,7 +78,7 @@ impl Operator {
         Ok(operator)
     }
 
-    async fn log_in(mut broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+    async fn log_in(mut broker: OwnBrokerSite, intent: Intent) -> Result<Self, MeshError> {
         let copy = match intent {
             Intent::Read => broker.state_copy().read_only(),
             Intent::Change => broker.state_copy(),
@@ -139,7 +139,7 @@ impl Operator {
         }
 
         let box_key = self.box_key_unless_registered().await?;
-        register(mesh, &self.broker.controller, box_key.as_deref(), false).await?;
+        write_registry(mesh, &self.broker.controller, box_key.as_deref(), false).await?;
 
         for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.is_plan()) {
             let is_provider = plans
@@ -246,7 +246,7 @@ impl Operator {
     }
 }
 
-impl OwnBroker {
+impl OwnBrokerSite {
     pub(super) fn state_copy(&self) -> StateCopy {
         StateCopy::new(&self.site.dir.join(StateCopy::DIRECTORY))
     }

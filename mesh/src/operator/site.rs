@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::broker::{BrokerSettings, OwnBroker};
+use super::broker::{BrokerSettings, OwnBrokerSite};
 use super::certificates::tls_settings;
 use crate::broker::{BrokerCa, ConnectionSettings, Credentials};
 use crate::control::members::FOREVER;
@@ -205,7 +205,7 @@ impl Site {
 
     /// Writes the broker's configuration and returns its path.
     pub fn write_broker(&self) -> Result<PathBuf, MeshError> {
-        if let Some(broker) = OwnBroker::open(self)? {
+        if let Some(broker) = OwnBrokerSite::open(self)? {
             return broker.write_files();
         }
 
@@ -262,7 +262,7 @@ impl Site {
     /// Records that the key of an account is revoked, forever because its JWT never expires. Does nothing
     /// without an own broker or a readable key.
     fn revoke(&self, account: &Account) -> Result<(), MeshError> {
-        match (OwnBroker::open(self)?, SigningNkey::read(&self.path_of(account))) {
+        match (OwnBrokerSite::open(self)?, SigningNkey::read(&self.path_of(account))) {
             (Some(mut broker), Ok(key)) => {
                 broker.settings.access.revoke(key.public(), FOREVER);
                 broker.save()

@@ -18,7 +18,7 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 
 use super::broker::NATS_ACCOUNTS;
 use super::site::{COMMON_ACCOUNTS, CONTROLLER};
-use super::{Operator, OwnBroker};
+use super::{Operator, OwnBrokerSite};
 use crate::broker::entries::{load, put, read_entries, serial_after};
 use crate::control::members::{
     AccessList, MemberCache, member_key, members, members_with_join_times, save_member,
@@ -33,7 +33,7 @@ pub(super) const NEXT_KEY_FILE: &str = "controller.next.nk";
 /// Number of machines that a message names.
 const MAX_NAMED: usize = 10;
 
-impl OwnBroker {
+impl OwnBrokerSite {
     fn with_next_key(&self) -> Result<Self, MeshError> {
         let mut next =
             Self { controller: SigningNkey::read(&self.site.dir.join(NEXT_KEY_FILE))?, ..self.clone() };

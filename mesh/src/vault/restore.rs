@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::restore::UsedSecret;
 use quartermaster_mesh_proto::revision::module_of;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -27,7 +27,7 @@ pub(super) struct ChangeMark {
     version: u64,
     exists: bool,
     /// Only this store and its copies can make it, so the marks of other stores and forged ones don't count.
-    proof: TextId,
+    proof: ShortDigest,
 }
 
 /// The secret that a row is about, if it has a mark.
@@ -41,11 +41,11 @@ fn subject_of(row: &str) -> String {
 }
 
 impl Vault {
-    fn proof(&self, row: &str, version: u64, exists: bool) -> TextId {
+    fn proof(&self, row: &str, version: u64, exists: bool) -> ShortDigest {
         let key = self.box_key.to_bytes();
         let content = format!("mark {version} {exists} {row}");
         let input = Zeroizing::new([key.as_slice(), content.as_bytes()].concat());
-        TextId::of(input.as_slice())
+        ShortDigest::of(input.as_slice())
     }
 
     /// The mark of a change. An external store isn't restored together with this one, and needs none.

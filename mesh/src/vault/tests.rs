@@ -8,7 +8,7 @@ use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key::SECRET_CHANGED;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::read_assignment;
-use quartermaster_mesh_proto::signature::{public_of, sign};
+use quartermaster_mesh_proto::signature::{public_key_of_seed, sign};
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
@@ -350,12 +350,12 @@ fn an_account_is_known_by_the_key_that_an_operator_registered() {
     };
     let no_key = ask(&site, 1, now).unwrap_err().to_string();
     assert!(no_key.contains("`quartermaster-mesh vault register provisioner.web1 KEY`"), "{no_key}");
-    site.vault().register("provisioner.web1", public_of(&[1; 32]), NOW).unwrap();
+    site.vault().register("provisioner.web1", public_key_of_seed(&[1; 32]), NOW).unwrap();
     assert!(matches!(
-        site.vault().register("engine.web1", public_of(&[1; 32]), NOW),
+        site.vault().register("engine.web1", public_key_of_seed(&[1; 32]), NOW),
         Err(SecretError::Account(_))
     ));
-    assert_eq!(ask(&site, 1, now + 1), Ok(public_of(&[1; 32])));
+    assert_eq!(ask(&site, 1, now + 1), Ok(public_key_of_seed(&[1; 32])));
     assert_eq!(ask(&site, 1, now + 1), Err(RequesterError::Repeated));
     assert!(matches!(ask(&site, 2, now + 2), Err(RequesterError::Signature { .. })));
     let unsigned = SignedRequest { subject, header: None, body };
@@ -365,7 +365,7 @@ fn an_account_is_known_by_the_key_that_an_operator_registered() {
     assert_eq!(ask(&site, 1, now - 600_000), Err(late));
     assert!(site.vault().list().is_empty(), "a key is no secret");
     let site = site.restart();
-    let registered = [("provisioner.web1".to_owned(), public_of(&[1; 32]).to_string())];
+    let registered = [("provisioner.web1".to_owned(), public_key_of_seed(&[1; 32]).to_string())];
     assert_eq!(site.vault().keys(), registered);
     site.vault().unregister("provisioner.web1", NOW).unwrap();
     assert_eq!(site.vault().keys(), []);
@@ -381,7 +381,7 @@ fn the_last_change_is_announced_whatever_it_was() {
         assert_eq!(subject, LAST_CHANGE);
         std::mem::replace(&mut last, *version) < *version
     };
-    site.vault().register("provisioner.web1", public_of(&[1; 32]), NOW).unwrap();
+    site.vault().register("provisioner.web1", public_key_of_seed(&[1; 32]), NOW).unwrap();
     assert!(is_newer(&site));
     site.vault().unregister("provisioner.web1", NOW).unwrap();
     assert!(is_newer(&site), "a backup would bring the key back");

@@ -14,7 +14,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use quartermaster_mesh_proto::restore::{ModuleHistory, lacks_change};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use serde::{Deserialize, Serialize};
 
 use super::Vault;
@@ -32,7 +32,7 @@ pub(super) struct Withheld {
     /// It belongs to a declaration that has this change.
     pub change: Option<u64>,
     /// It belongs to a declaration with this history.
-    pub history: Option<TextId>,
+    pub history: Option<ShortDigest>,
 }
 
 impl Withheld {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use futures::future::join_all;
-use quartermaster_mesh::operator::{OwnBroker, Site};
+use quartermaster_mesh::operator::{OwnBrokerSite, Site};
 use serde_json::Value;
 
 use crate::stored::sample;
@@ -32,7 +32,7 @@ async fn stored(team: &Team) -> (String, BTreeMap<String, [u64; 2]>) {
     team.sh("find mesh -path mesh/broker -prune -o -type f -exec cksum {} + | sort > sums");
     let files = fs::read_to_string(team.at("sums")).unwrap();
 
-    let broker = OwnBroker::open(&Site::open(&team.at("mesh")).unwrap()).unwrap().unwrap();
+    let broker = OwnBrokerSite::open(&Site::open(&team.at("mesh")).unwrap()).unwrap().unwrap();
     let connections = broker.service().connect(false).await.unwrap();
     let mut streams = BTreeMap::new();
     for (connection, name) in [

@@ -20,7 +20,7 @@ use quartermaster_mesh::vault::service::{
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign};
+use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_key_of_seed, sign};
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged};
 use quartermaster_test_support::files::write_private;
 use tokio::{sync::oneshot, task::JoinHandle};
@@ -139,7 +139,7 @@ impl VaultSite {
             key_file: folder.join("key"),
             trust: quartermaster_mesh::join::JoinTrust::default(),
             options: VaultOptions {
-                pins: vec![public_of(&SEED)],
+                pins: vec![public_key_of_seed(&SEED)],
                 audit: folder.join("audit"),
                 rules: None,
                 socket: folder.join("vault.sock"),

@@ -64,7 +64,7 @@ impl BrokerConnections {
 
 /// Reports a broker's certificate that expires soon or has expired. `now` is in Unix seconds.
 pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i64) -> Option<HealthProblem> {
-    if !presented.ends_soon(now) {
+    if !presented.expires_soon(now) {
         return None;
     }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_actors::model::{
     ConditionGap, Counts, FailureReason, HostState, PreflightGroup, PreflightReason, RenewalForecast,
-    detail_for, gaps_of,
+    detail_for, unmet_conditions_of,
 };
 
 use super::problem::shortened;
@@ -101,12 +101,12 @@ impl<'a> ServerFigures<'a> {
     /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
     pub(super) fn condition_gaps(&self) -> Vec<ConditionGap> {
         let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
-        let all = self.forecasts().filter_map(gaps_of).flatten();
+        let all = self.forecasts().filter_map(unmet_conditions_of).flatten();
         let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
 
         for (key, gap) in &mut by_cause {
             gap.hosts = self.forecast_total(|forecast| {
-                gaps_of(forecast)
+                unmet_conditions_of(forecast)
                     .into_iter()
                     .flatten()
                     .find(|own| cause(own) == *key)

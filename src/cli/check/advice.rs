@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_actors::host::unknown_roots;
+use quartermaster_actors::host::root_types;
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_common::config::Faults;
@@ -197,7 +197,7 @@ fn warn_of_steps_failing_at_renewal(config: &Config, faults: &mut Faults) {
     if !faults.may_start() {
         return;
     }
-    for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.attempt.features)) {
+    for failing in failing_at_renewal(&known_steps(config), root_types(*config.attempt.features)) {
         let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
         let when =
             if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };

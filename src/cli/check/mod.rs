@@ -116,7 +116,7 @@ pub(crate) fn load_and_examine(
         steps::require_once_for_renewal(config, &mut faults);
         let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
         // Unless `strict` is set, an error in a setting that isn't used becomes a warning.
-        config.excuse_unused(&mut faults);
+        config.downgrade_unused_errors(&mut faults);
         faults.sort();
 
         // The schema is kept for a warning if the provider's process declares something else later.

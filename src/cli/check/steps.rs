@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quartermaster_actors::host::unknown_roots;
+use quartermaster_actors::host::root_types;
 use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_kit::provider::{ActionSchema, Declared as _, Members, Schema, ValidationError, Value};
 use quartermaster_proto::helper::{dry_run_obstacle, schema_problems};
@@ -82,7 +82,7 @@ pub(super) fn require_once_for_renewal(config: &Config, faults: &mut Faults) {
 /// that are known.
 pub(crate) fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
     let schemas = probe_and_check_providers(config, faults);
-    let mut roots = unknown_roots(*config.attempt.features);
+    let mut roots = root_types(*config.attempt.features);
     roots.extend(sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone()))));
 
     let mut configured = Vec::new();

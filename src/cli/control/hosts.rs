@@ -13,7 +13,7 @@ use quartermaster_actors::model::{
 use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::cli::screen::{Mark, Terminal};
 use quartermaster_common::cli::{self, table};
-use quartermaster_common::cli::{fitted, wrap};
+use quartermaster_common::cli::{fit_to_terminal, wrap};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
@@ -377,7 +377,7 @@ fn write_attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostRe
                 error,
             ]);
         }
-        let _ = writeln!(out, "{}", fitted(table, usize::MAX));
+        let _ = writeln!(out, "{}", fit_to_terminal(table, usize::MAX));
     }
 
     if let Some(helper) = &attempt.helper {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use quartermaster_actors::host::{
-    Features, HelperWish, OwnParts, ServerSoftware, configure_request, key_problem, restart_request,
+    Features, HelperWish, ProvisionerParts, ServerSoftware, configure_request, key_problem, restart_request,
     update_request,
 };
 use quartermaster_common::suggest::{hint, near};
@@ -16,7 +16,7 @@ use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{
     HelperReply, PolicyCaller, ReplyTarget, ReprovisionAuthority, ServerCertainties, ServerNetwork,
-    judge_reply_given,
+    check_reply_with_certainties,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -202,7 +202,7 @@ pub(crate) fn missing_policy(reply: &HelperReply, callers: &[PolicyCaller]) -> O
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
 pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
-    let keys = || HelperReply::ENDING_KEYS.into_iter().chain(HelperReply::CONTENT_KEYS);
+    let keys = || HelperReply::DEFER_AND_SHUTDOWN_KEYS.into_iter().chain(HelperReply::CONTENT_KEYS);
     // A key that differs only in upper and lower case is accepted if the exact key is missing, except for `revision`.
     let is_replaceable = |known: &str| known != "revision" && members.get(known).is_none_or(Value::is_null);
     let is_read = |key: &str| {
@@ -262,7 +262,7 @@ impl HelperOutcome {
             has_no_other_settings: true,
         };
 
-        let problems = judge_reply_given(reply, &target, &context.network, certain, context.now);
+        let problems = check_reply_with_certainties(reply, &target, &context.network, certain, context.now);
         self.errors.extend(problems.errors);
         self.warnings.extend(problems.warnings);
     }
@@ -363,7 +363,7 @@ impl HelperOutcome {
         let config = ConfigureInput::config_text(&reply.configuration);
         let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());
         let placeholder = |is_sent: bool, text: &'static str| if is_sent { text } else { "" };
-        let own = OwnParts {
+        let own = ProvisionerParts {
             server_token: placeholder(self.server_token.is_some(), "(the server's token, signed)"),
             encrypted_key: placeholder(reply.key.is_some(), KEY_PLACEHOLDER),
             ecdh_public: placeholder(reply.key.is_some(), "(the provisioner's public key for this server)"),

@@ -3,7 +3,7 @@
 use quartermaster_actors::host::Features;
 use quartermaster_proto::choria::csr::{self, CsrPolicy};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::helper::{ReplyProblems, ServerNetwork, decode_reply, judge_certificate};
+use quartermaster_proto::helper::{ReplyProblems, ServerNetwork, certificate_problems, decode_reply};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
@@ -258,7 +258,7 @@ fn request(key: &KeyPair) -> String {
 fn a_certificate_that_fits_is_not_commented() {
     let key = KeyPair::generate().unwrap();
     let (leaf, ca) = certificate(NAME, &key);
-    assert_eq!(judge_certificate(&leaf, &ca, Some(&request(&key)), NAME, NOW), ReplyProblems::default());
+    assert_eq!(certificate_problems(&leaf, &ca, Some(&request(&key)), NAME, NOW), ReplyProblems::default());
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn a_certificate_that_does_not_fit_says_why() {
     let (leaf, ca) = certificate(NAME, &key);
     let (_, other_ca) = certificate(NAME, &key);
     let errors = |leaf: &str, ca: &str, csr: &KeyPair, now| {
-        judge_certificate(leaf, ca, Some(&request(csr)), NAME, now).errors
+        certificate_problems(leaf, ca, Some(&request(csr)), NAME, now).errors
     };
     assert_eq!(errors("nonsense", &ca, &key, NOW), ["`certificate` is not a PEM certificate"]);
     assert_eq!(
@@ -276,7 +276,7 @@ fn a_certificate_that_does_not_fit_says_why() {
     );
     assert!(errors(&leaf, &ca, &key, NOW + 1_000)[0].starts_with("`certificate` is valid from "));
     assert!(errors(&leaf, "", &key, NOW)[0].starts_with("`ca` does not contain a PEM certificate"));
-    let warnings = judge_certificate(&leaf, &other_ca, None, "db1", NOW).warnings;
+    let warnings = certificate_problems(&leaf, &other_ca, None, "db1", NOW).warnings;
     assert_eq!(
         warnings,
         [

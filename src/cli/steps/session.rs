@@ -182,7 +182,7 @@ impl StepsSession {
         self.log.look(|ledger| self.learn_secrets(record, ledger));
         if let Err(error) = self.record.write(record) {
             *self.write_error.lock() = Some(error);
-            self.log.give_to(NO_OWNER);
+            self.log.set_owner(NO_OWNER);
         }
     }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_common::config::fault::{Faults, Severity, TextPosition};
 use quartermaster_common::file::{SMALL_FILE, decode_any, read_bytes};
-use quartermaster_common::suggest::misspells;
+use quartermaster_common::suggest::find_misspelled;
 
 use super::{ChoriaCfg, SETTINGS};
 use crate::config::SECRET_KEYS;
@@ -231,7 +231,7 @@ fn misspelt(key: &str) -> Option<&'static str> {
     }
 
     // Choria has other short keys, which are close to `ttl`.
-    misspells(&visible, known.filter(|name| name.len() > "ttl".len()))
+    find_misspelled(&visible, known.filter(|name| name.len() > "ttl".len()))
 }
 
 /// A line that is neither blank nor a comment.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quartermaster_common::clock;
 use quartermaster_common::tls::Unverified;
-use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, chains_to_root};
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
@@ -63,7 +63,7 @@ impl Handshake {
 
     /// Whether its certificate comes from this root, which is PEM.
     pub(crate) fn presents(&self, root: &str) -> bool {
-        leads_to(&self.presented, &blocks(root, CERTIFICATE), clock::now().seconds())
+        chains_to_root(&self.presented, &blocks(root, CERTIFICATE), clock::now().seconds())
     }
 
     /// Whether it accepts the clients of this root. Each root of a site has a name of its own.

@@ -6,7 +6,7 @@
 
 use quartermaster_common::clock;
 use quartermaster_proto::choria::authority::Authority;
-use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates, leads_to};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, chains_to_root, expiry_dates};
 use quartermaster_proto::choria::token::parse_client;
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
@@ -59,7 +59,7 @@ pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<b
     }
 
     let chain = blocks(&files.read("provisioner/signer.pem")?, CERTIFICATE);
-    Ok(!leads_to(&chain, &blocks(&authority.chain(), CERTIFICATE), clock::now().seconds()))
+    Ok(!chains_to_root(&chain, &blocks(&authority.chain(), CERTIFICATE), clock::now().seconds()))
 }
 
 /// Makes the new key, and keeps copies of both sides. Nothing uses the new one yet.

@@ -168,7 +168,7 @@ impl FailureJudge {
             let (resets, settings) = self.seen.entry(name.clone()).or_default();
             if std::mem::replace(resets, machine.record.resets) != machine.record.resets
                 && let Some(request) =
-                    world.machines.reprovisions(name).into_iter().rfind(|call| call.is_obeyed)
+                    world.machines.reprovisions(name).into_iter().rfind(|call| call.was_accepted)
                 && self.last_requests.insert(name.clone(), request.at_ms) != Some(request.at_ms)
             {
                 let old_settings = settings.clone();

@@ -295,7 +295,7 @@ impl Files {
 
     /// For emulated servers whose provisioning.jwt names these brokers.
     pub fn network(&self, urls: &[String]) -> Network {
-        let mut network = Network::load(&self.folder).unwrap().provisioned_at(urls).unwrap();
+        let mut network = Network::load(&self.folder).unwrap().with_token_brokers(urls).unwrap();
         network.server_key = None;
         network
     }

@@ -96,7 +96,7 @@ fn reckless_call(hazard: &Spell, world: &World, name: &str, machine: &Machine) -
             return None;
         }
 
-        let deed = if call.is_obeyed { "took it down" } else { "sent a call that it refused" };
+        let deed = if call.was_accepted { "took it down" } else { "sent a call that it refused" };
         let after = (call.at_ms - hazard.began) / 1000;
         Some(format!("{} {deed}, {after} s after {:?} and with {left} s left", call.by, hazard.kind))
     })

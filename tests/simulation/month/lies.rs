@@ -187,7 +187,7 @@ impl Statement<'_> {
 
     /// A restore has lost the record of its reprovision request, and the pause after it prevents discovery.
     fn is_unknowably_waiting(&self) -> bool {
-        let request = self.world.machines.reprovisions(self.name).into_iter().rfind(|call| call.is_obeyed);
+        let request = self.world.machines.reprovisions(self.name).into_iter().rfind(|call| call.was_accepted);
         let gaps = &self.world.memory.gaps;
         let is_lost = request.is_some_and(|request| gaps.iter().any(|gap| gap.contains(&request.at_ms)));
         is_lost && self.account.status["run_state"]["paused"].is_object()

@@ -279,7 +279,7 @@ impl Operator {
             let listed = accounts.values().filter_map(|account| account.host(name));
             let Some(pending) = listed.into_iter().find(|host| host["state"] == "pending") else { continue };
 
-            let obeyed = world.machines.reprovisions(name).iter().filter(|call| call.is_obeyed).count();
+            let obeyed = world.machines.reprovisions(name).iter().filter(|call| call.was_accepted).count();
             let was_reset = usize::try_from(machine.record.resets).unwrap() > obeyed;
             if (was_reset || !world.memory.gaps.is_empty()) && world.machines.waiting_clone() != Some(name) {
                 self.order(world, tally, &["accept", pending["identity"].as_str().unwrap(), "--without-key"])

@@ -101,7 +101,7 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
 /// The call that it has obeyed last, unless somebody else has reset it at any time.
 fn last_reprovision(world: &World, name: &str, machine: &Machine) -> Option<ReceivedReprovision> {
     let mut calls = world.machines.reprovisions(name);
-    calls.retain(|call| call.is_obeyed);
+    calls.retain(|call| call.was_accepted);
     let was_only_reprovisioned = calls.len() == usize::try_from(machine.record.resets).unwrap();
     calls.pop().filter(|_| was_only_reprovisioned)
 }

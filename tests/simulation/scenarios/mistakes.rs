@@ -114,7 +114,7 @@ impl Locations {
         for fleet in [&self.amsterdam, &self.london] {
             for name in &fleet.names {
                 let configured = fleet.servers.record(name).configured;
-                for call in fleet.servers.reprovisions(name).iter().filter(|call| call.is_obeyed) {
+                for call in fleet.servers.reprovisions(name).iter().filter(|call| call.was_accepted) {
                     let next = configured.iter().find(|request| request.at_ms >= call.at_ms);
                     let end = next.map_or_else(quartermaster_common::clock::unix_ms, |request| request.at_ms);
                     assert!(
@@ -148,7 +148,7 @@ fn write_rules(site: &Site, amsterdam: &Value, london: &Value) {
 fn renewed(fleet: &Fleet) -> usize {
     let is_renewed = |name: &&String| {
         let record = fleet.servers.record(name);
-        let first_call = fleet.servers.reprovisions(name).into_iter().find(|call| call.is_obeyed);
+        let first_call = fleet.servers.reprovisions(name).into_iter().find(|call| call.was_accepted);
         record.phase != ServerPhase::Vanished && first_call.is_some_and(|call| record.expires > call.expires)
     };
     fleet.names.iter().filter(is_renewed).count()

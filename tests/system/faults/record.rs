@@ -62,7 +62,7 @@ fn account_of_several<'a>(attempts: impl Iterator<Item = (usize, &'a AttemptReco
     let mut seen = [0; 8];
     for (instance, attempt) in attempts {
         seen[instance] += 1;
-        account.trimmed |= seen[instance] >= HistoryLimits::STANDARD.of_one;
+        account.trimmed |= seen[instance] >= HistoryLimits::STANDARD.max_per_host;
         let steps = || attempt.steps.iter().enumerate().filter(|(_, step)| step.step == CONFIGURE);
         // An instance that restarts and finds the claim taken has lost it, like one that keeps running.
         if attempt.ending == AttemptResult::Elsewhere && replied == Some((Some(instance), false)) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, kv};
 use futures::StreamExt as _;
-use quartermaster_actors::broker::{KvSeen, watch_rebuilding};
+use quartermaster_actors::broker::{KvWatchEvent, watch_rebuilding};
 
 use crate::support::link::Link;
 use crate::support::{BrokerOptions, eventually};
@@ -60,7 +60,7 @@ async fn our_watch_is_built_anew_and_sees_what_was_put_meanwhile() {
     store.put("before", "1".into()).await.unwrap();
     let mut watch = watch_rebuilding(link.handle.watch_client(), "settings", ">");
     let first = tokio::time::timeout(LIMIT, watch.next()).await.unwrap();
-    assert!(matches!(first, Some(KvSeen::Entry(entry)) if entry.key == "before"));
+    assert!(matches!(first, Some(KvWatchEvent::Entry(entry)) if entry.key == "before"));
     for round in 0..3 {
         let before = link.handle.snapshot().connects;
         broker.restart();
@@ -71,9 +71,9 @@ async fn our_watch_is_built_anew_and_sees_what_was_put_meanwhile() {
         let seen = tokio::time::timeout(LIMIT, async {
             loop {
                 match watch.next().await {
-                    Some(KvSeen::Entry(entry)) if entry.key == key => return rebuilt,
-                    Some(KvSeen::Rebuilt { .. }) => rebuilt = true,
-                    Some(KvSeen::Entry(_)) => {}
+                    Some(KvWatchEvent::Entry(entry)) if entry.key == key => return rebuilt,
+                    Some(KvWatchEvent::Rebuilt { .. }) => rebuilt = true,
+                    Some(KvWatchEvent::Entry(_)) => {}
                     None => panic!("the watch ended"),
                 }
             }

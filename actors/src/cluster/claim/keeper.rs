@@ -24,7 +24,7 @@ use super::lease::{
     ClaimRecord, ClaimState, ClaimWritten, KeySubject, Lease, Overwrite, member_key, subject_of,
 };
 use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
-use crate::broker::{BucketFault, BucketFound, watch_values};
+use crate::broker::{BucketFault, BucketProperties, watch_values};
 use crate::discovery::{SeenHost, SeenPort as _};
 
 /// Maximum number of waiting messages about ended claims. If one doesn't fit, its claim expires.
@@ -102,7 +102,7 @@ impl ClaimWorker {
         } else {
             Err(BucketFault::Asking("not connected to the broker".to_owned()))
         };
-        let BucketFound { ttl, replicas, made } =
+        let BucketProperties { ttl, replicas, made } =
             opened.map_err(|fault| format!("bucket {name}: {fault}"))?;
 
         if ttl < MIN_TTL {

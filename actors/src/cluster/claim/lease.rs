@@ -260,7 +260,7 @@ impl Lease {
     }
 
     pub(super) fn is_committed(&self) -> bool {
-        self.commitment.lock().is_made()
+        self.commitment.lock().is_committed()
     }
 }
 

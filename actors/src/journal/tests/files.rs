@@ -194,7 +194,7 @@ fn rows_of_a_newer_version_are_kept_and_count_as_unknown_and_the_rest_is_used() 
     assert_eq!(found.hosts[2].server.state, SavedState::Failed { since_ms: NOW });
     let left = found.hosts[2].steps.as_ref().unwrap().left();
     assert!(left.iter().any(|left| left.step == "ip" && left.asks_operator()), "{left:?}");
-    assert_eq!(found.only_steps, []);
+    assert_eq!(found.hosts_with_only_steps, []);
 
     // The copies are kept even if the original rows are overwritten.
     drop(journal);
@@ -326,7 +326,7 @@ fn a_file_that_sees_twenty_thousand_attempts_does_not_grow_for_ever_slow() {
     let directory = StateDirectory::acquire(home.path()).unwrap();
     let store = directory.open().unwrap();
     let mut journal =
-        Journal::new(HistoryLimits { of_one: 3, max_total: 500, bytes: usize::MAX, age_ms: i64::MAX });
+        Journal::new(HistoryLimits { max_per_host: 3, max_total: 500, bytes: usize::MAX, age_ms: i64::MAX });
     let size = |directory: &Path| std::fs::metadata(directory.join(FILE)).unwrap().len();
     let mut round = |rounds: std::ops::Range<u64>| {
         for batch in rounds {

@@ -29,8 +29,12 @@ fn open_attempts(history: &AttemptHistory, host: &str) -> Vec<u64> {
 
 #[test]
 fn the_last_attempts_of_a_host_are_kept() {
-    let mut history =
-        AttemptHistory::new(HistoryLimits { of_one: 2, max_total: 10, bytes: usize::MAX, age_ms: 1000 });
+    let mut history = AttemptHistory::new(HistoryLimits {
+        max_per_host: 2,
+        max_total: 10,
+        bytes: usize::MAX,
+        age_ms: 1000,
+    });
     for attempt_id in 1..=4 {
         history.add(&id("a"), &attempt(attempt_id, 0).into(), 0);
     }
@@ -42,7 +46,7 @@ fn the_last_attempts_of_a_host_are_kept() {
 #[test]
 fn the_oldest_attempts_of_all_make_room() {
     let mut history =
-        AttemptHistory::new(HistoryLimits { of_one: 5, max_total: 3, bytes: usize::MAX, age_ms: 1000 });
+        AttemptHistory::new(HistoryLimits { max_per_host: 5, max_total: 3, bytes: usize::MAX, age_ms: 1000 });
     for attempt_id in 1..=3 {
         assert_eq!(history.add(&id("a"), &attempt(attempt_id, 0).into(), 0), Vec::<u64>::new());
     }
@@ -53,7 +57,7 @@ fn the_oldest_attempts_of_all_make_room() {
 #[test]
 fn history_is_limited_by_size() {
     let one = serde_json::to_string(&attempt(1, 0)).unwrap().len();
-    let limits = HistoryLimits { of_one: 20, max_total: 100, bytes: 3 * one, age_ms: 1000 };
+    let limits = HistoryLimits { max_per_host: 20, max_total: 100, bytes: 3 * one, age_ms: 1000 };
     let mut history = AttemptHistory::new(limits);
     for attempt_id in 1..=3 {
         assert_eq!(history.add(&id("a"), &attempt(attempt_id, 0).into(), 0), Vec::<u64>::new());
@@ -71,7 +75,7 @@ fn history_is_limited_by_size() {
 #[test]
 fn old_attempts_expire() {
     let mut history =
-        AttemptHistory::new(HistoryLimits { of_one: 5, max_total: 9, bytes: usize::MAX, age_ms: 1000 });
+        AttemptHistory::new(HistoryLimits { max_per_host: 5, max_total: 9, bytes: usize::MAX, age_ms: 1000 });
     history.add(&id("a"), &attempt(1, 0).into(), 0);
     assert_eq!(history.add(&id("b"), &attempt(2, 1500).into(), 1500), [1]);
     assert_eq!(open_attempts(&history, "a"), Vec::<u64>::new());
@@ -88,7 +92,7 @@ fn a_forgotten_host_leaves_nothing() {
 #[test]
 fn shutdowns_leave_with_their_attempts() {
     let mut history =
-        AttemptHistory::new(HistoryLimits { of_one: 5, max_total: 4, bytes: usize::MAX, age_ms: 1000 });
+        AttemptHistory::new(HistoryLimits { max_per_host: 5, max_total: 4, bytes: usize::MAX, age_ms: 1000 });
     let names = |history: &AttemptHistory, since_ms| -> Vec<String> {
         history.shutdowns_since(since_ms).iter().map(|shutdown| shutdown.name.to_string()).collect()
     };

@@ -83,7 +83,7 @@ fn start(directory: &Path, now: Instant) -> (JournalHandle, Roster) {
     for host in found.hosts {
         roster.restore(host, Clocks { now, wall_ms: NOW });
     }
-    for (host, ledger) in found.only_steps {
+    for (host, ledger) in found.hosts_with_only_steps {
         roster.restore_only_steps(host, ledger, now);
     }
     (journal, roster)

@@ -14,7 +14,7 @@ use quartermaster_providers::steps::{
 };
 
 use super::{CheckedServer, PreflightBatch, Problem};
-use crate::host::step_roots::{helper_root, unknown_roots};
+use crate::host::step_roots::{helper_root, root_types};
 use crate::model::conditions::ConditionKind;
 use crate::model::{PartChange, PreflightReason as Reason};
 use crate::rules::needs_inventory_rpc;
@@ -42,7 +42,7 @@ impl PreflightBatch<'_> {
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
-        let mut roots = unknown_roots(*self.site.attempt.features);
+        let mut roots = root_types(*self.site.attempt.features);
         roots.extend(known);
 
         let failing = failing_at_renewal(steps, roots);

@@ -9,7 +9,7 @@ use super::Forecaster;
 impl Forecaster {
     /// Warns if a machine with a new name has attested the host key of a reprovisioned server that is missing. This
     /// only informs operators.
-    pub(crate) fn look_for_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
+    pub(crate) fn warn_if_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
         if host_keys.is_empty() || self.store.has_served(name) {
             return;
         }

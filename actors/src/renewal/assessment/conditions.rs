@@ -89,8 +89,9 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
 
     // We extend Vault's token ourselves, and the credentials for a network only matter to its servers.
     let network = record.placement.network.as_ref().map(NetworkName::as_str);
-    let is_needed =
-        |key: &str| key != VAULT_TOKEN && NetworkName::in_key(key).is_none_or(|name| Some(name) == network);
+    let is_needed = |key: &str| {
+        key != VAULT_TOKEN && NetworkName::in_config_key(key).is_none_or(|name| Some(name) == network)
+    };
     let ending_credential =
         known.own_credentials.iter().find(|own| is_needed(&own.key) && Some(UnixSeconds(own.expires)) <= due);
     let ending_jwt = due

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use crate::broker::{LinkError, LinkHandle, ScanLoss};
 use crate::servers::credential::ServerCredential;
-use crate::vault::{ShownToken, VaultError, VaultHandle, VerifiedServerToken};
+use crate::vault::{PresentedToken, VaultError, VaultHandle, VerifiedServerToken};
 
 /// Maximum size of the tokens that wait to be verified, in bytes. That is about 100,000 of them.
 const MAX_BACKLOG_BYTES: usize = 128 << 20;
@@ -45,7 +45,7 @@ pub struct ScanReplies {
 #[derive(Default)]
 struct Backlog {
     /// Each server's name, and the token that signed its reply.
-    replies: VecDeque<ShownToken>,
+    replies: VecDeque<PresentedToken>,
     token_bytes: usize,
     /// Some tokens were dropped at `MAX_BACKLOG_BYTES`, which makes the scan incomplete.
     has_overflowed: bool,
@@ -65,7 +65,7 @@ impl Backlog {
     }
 
     /// Takes the oldest replies. The batch is empty if none are waiting, and `None` if the scan has ended too.
-    fn next_batch(&mut self) -> Option<Arc<[ShownToken]>> {
+    fn next_batch(&mut self) -> Option<Arc<[PresentedToken]>> {
         let batch: Arc<[_]> = self.replies.drain(..self.replies.len().min(BATCH)).collect();
         self.token_bytes -=
             batch.iter().filter_map(|(_, token)| token.as_ref()).map(String::len).sum::<usize>();
@@ -88,7 +88,7 @@ impl ReplyQueue {
     }
 
     /// Waits for replies. `None` once the scan has ended and all are taken.
-    async fn next_batch(&self) -> Option<Arc<[ShownToken]>> {
+    async fn next_batch(&self) -> Option<Arc<[PresentedToken]>> {
         loop {
             let batch = self.backlog.lock().next_batch()?;
             if !batch.is_empty() {
@@ -158,7 +158,7 @@ async fn verify_replies(
 /// Verifies the tokens of one batch, and retries while the vault is busy.
 async fn verify_batch(
     vault: &VaultHandle,
-    batch: &Arc<[ShownToken]>,
+    batch: &Arc<[PresentedToken]>,
 ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
     for _ in 0..BUSY_RETRIES {
         match vault.verify_server_tokens(Arc::clone(batch)).await {

@@ -197,7 +197,7 @@ impl Roster {
     pub(super) fn abandon_steps(&mut self, identity: &Identity) {
         let Some(log) = self.hosts.get(identity).and_then(|entry| entry.steps.as_ref()) else { return };
         // Only the attempt that owns the log can execute steps, and no attempt has the number 0.
-        log.give_to(0);
+        log.set_owner(0);
 
         let left = log.look(Ledger::left);
         if !left.is_empty() {

@@ -151,7 +151,7 @@ fn in_attempt_of(mut roster: Roster) -> (Roster, Instant, u64) {
     roster.notice(&id(), Sighting::Answered, Confirmation::default(), now, 0.5);
     let attempt_id = roster.admit(now).unwrap().attempt_id;
     let log = roster.get_or_create_step_log(&id());
-    log.give_to(attempt_id);
+    log.set_owner(attempt_id);
     for record in [began(), sent("a"), done("a")] {
         assert!(log.write(attempt_id, &record));
     }
@@ -186,7 +186,7 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
         let admission = roster.admit(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
         let log = roster.get_or_create_step_log(&id());
-        log.give_to(admission.attempt_id);
+        log.set_owner(admission.attempt_id);
         assert!(!log.write(attempt_id, &sent("b")), "the old cycle may write no more");
         for record in
             [LedgerRecord::Undoing { why: "x".into() }, LedgerRecord::Undone { step: "a".into(), index: 0 }]

@@ -12,7 +12,8 @@
 use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::{
-    CanarySlot, LossCause, PlannedChange, RecordPhase, ReprovisionRequest, ServerProvisioning, ServerRecord,
+    CanarySlot, LossCause, PlannedProvisioning, RecordPhase, ReprovisionRequest, ServerProvisioning,
+    ServerRecord,
 };
 use crate::model::network::Placement;
 use crate::renewal::authorization_schedule::AuthorizationResult;
@@ -34,7 +35,7 @@ pub(crate) enum RecordEvent {
     /// mode.
     Withheld(ReplyDiff),
     /// `configure` is about to be sent.
-    Configuring(ServerProvisioning, Box<PlannedChange>, Option<CanarySlot>),
+    Configuring(ServerProvisioning, Box<PlannedProvisioning>, Option<CanarySlot>),
     /// The reprovision request or the provisioning attempt has changed nothing, so the earlier record is restored.
     HadNoEffect,
     /// The server was told to upgrade Choria instead of being configured.
@@ -375,12 +376,13 @@ impl ServerRecord {
     fn configuring(
         &self,
         provisioning: ServerProvisioning,
-        planned: PlannedChange,
+        planned: PlannedProvisioning,
         next: Self,
         now: UnixMillis,
     ) -> Self {
-        let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
-            planned;
+        let PlannedProvisioning {
+            mut credential, token, serves_as, placement, snapshot, earlier_facts, ..
+        } = planned;
         let before = self.before_attempt();
 
         credential.issued = now.seconds();
@@ -422,12 +424,19 @@ impl ServerRecord {
     fn rolling_back(
         &self,
         provisioning: ServerProvisioning,
-        planned: PlannedChange,
+        planned: PlannedProvisioning,
         next: Self,
         now: UnixMillis,
     ) -> Self {
-        let PlannedChange {
-            credential, token, serves_as, placement, snapshot, earlier_facts, rollback, ..
+        let PlannedProvisioning {
+            credential,
+            token,
+            serves_as,
+            placement,
+            snapshot,
+            earlier_facts,
+            rollback,
+            ..
         } = planned;
         let before = self.before_attempt();
 

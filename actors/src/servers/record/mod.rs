@@ -190,7 +190,7 @@ impl ReprovisionRequest {
 
 /// What a provisioning attempt is about to send to its server.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PlannedChange {
+pub(crate) struct PlannedProvisioning {
     pub revision: String,
     /// The dates of the new token or certificate.
     pub credential: ServerCredential,
@@ -217,7 +217,7 @@ pub(crate) struct PlannedChange {
     pub is_handover: bool,
 }
 
-impl PlannedChange {
+impl PlannedProvisioning {
     pub(crate) fn new(revision: String, credential: ServerCredential, token: Option<&str>) -> Self {
         let credential = ServerCredential { token_id: token.map(token_id), ..credential };
         Self { revision, credential, token: token.map(token_digest), ..Self::default() }

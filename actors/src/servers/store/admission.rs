@@ -126,13 +126,13 @@ impl ServerStore {
         // A machine that was refused doesn't show that the real server is still in provisioning mode.
         state.fleet_scan.awaiting_attestation.remove(host);
 
-        let is_barred = match (self.admissions(), &machine.key) {
-            (Some(admissions), Some(key)) => admissions.is_barred(key),
+        let is_key_blocked = match (self.admissions(), &machine.key) {
+            (Some(admissions), Some(key)) => admissions.is_key_blocked(key),
             _ => false,
         };
         // This may not be the machine that we reprovisioned: its key was removed, or a second machine is known to be
         // in provisioning mode under this name.
-        if is_barred || state.fleet_scan.tolerated_duplicates.contains(host) {
+        if is_key_blocked || state.fleet_scan.tolerated_duplicates.contains(host) {
             return;
         }
 

@@ -33,7 +33,7 @@ pub(crate) struct RecordView {
 impl ServerStore {
     /// Whether the records have another source than this instance's own attempts: the fleet connection, or the other
     /// instances of a cluster.
-    pub(crate) fn knows_fleet(&self) -> bool {
+    pub(crate) fn has_fleet_connection_or_bucket(&self) -> bool {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
@@ -84,7 +84,7 @@ impl ServerStore {
     }
 
     /// Whether this instance has started the server's latest provisioning, or none is known.
-    pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
+    pub(crate) fn was_last_provisioned_here(&self, host: &Identity) -> bool {
         self.lock()
             .records
             .get(host)

@@ -234,7 +234,7 @@ impl ServerStore {
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.
     pub(crate) fn release(&self, host: &Identity) {
-        if self.knows_fleet() {
+        if self.has_fleet_connection_or_bucket() {
             return;
         }
 

@@ -38,7 +38,7 @@ const MAX_UNDECLARED: usize = 5;
 impl ServerStore {
     /// The monitored networks, `default` first. Empty without the section `fleet`.
     pub(crate) fn connections(&self) -> impl Iterator<Item = (&NetworkName, &Arc<dyn RunningServers>)> {
-        let default = self.settings.servers.iter().map(|servers| (NetworkName::of_default(), servers));
+        let default = self.settings.servers.iter().map(|servers| (NetworkName::default_network(), servers));
         default.chain(&self.settings.networks)
     }
 

@@ -27,7 +27,7 @@ impl ServerStore {
     }
 
     /// The names of all configured steps with `once: true`.
-    pub(crate) fn once_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn once_step_names(&self) -> impl Iterator<Item = &str> {
         self.settings.once_steps.iter().map(String::as_str)
     }
 

@@ -119,7 +119,7 @@ impl ServerStore {
     ///
     /// That is not needed with a fleet connection or shared records, which know more than that entry.
     pub fn complete(&self, host: &Identity, row: SavedState) {
-        if self.knows_fleet() {
+        if self.has_fleet_connection_or_bucket() {
             return;
         }
 
@@ -146,7 +146,7 @@ impl ServerStore {
         &self,
         prefix: &str,
     ) -> impl Iterator<Item = (Identity, T)> {
-        let values = self.settings.journal.each_value(prefix);
+        let values = self.settings.journal.iter_values(prefix);
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 

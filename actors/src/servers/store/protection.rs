@@ -89,7 +89,7 @@ impl ServerStore {
             self.protection_queue.changed.notified().await;
             let hosts = std::mem::take(&mut *self.protection_queue.hosts.lock());
             let (provisioned_here, provisioned_elsewhere): (Vec<_>, Vec<_>) =
-                hosts.into_iter().partition(|host| !self.is_shared() || self.is_changed_here(host));
+                hosts.into_iter().partition(|host| !self.is_shared() || self.was_last_provisioned_here(host));
 
             self.protect_all(provisioned_here).await;
             if !provisioned_elsewhere.is_empty() {

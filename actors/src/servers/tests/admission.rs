@@ -105,7 +105,7 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
     simulate(async {
         let site = SimulatedTracker::start(|_| ());
         for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
-            let change = PlannedChange::new(revision.to_owned(), credential(START), None);
+            let change = PlannedProvisioning::new(revision.to_owned(), credential(START), None);
             assert_eq!(site.tracker().canary.take_slot(&host(1), change).await, expected, "{revision}");
         }
     });

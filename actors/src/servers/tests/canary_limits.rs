@@ -290,7 +290,7 @@ fn slot_does_not_pass_to_new_revision() {
         let site = SimulatedTracker::start(|_| ());
         let tracker = site.tracker();
         let take_slot = async |number, revision: &str| {
-            let change = PlannedChange::new(revision.to_owned(), credential(START), None);
+            let change = PlannedProvisioning::new(revision.to_owned(), credential(START), None);
             let name = host(number);
             let slot = tracker.canary.take_slot(&name, change);
             tokio::time::timeout(3 * MINUTE, slot).await == Ok(true)
@@ -363,7 +363,7 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
                 refusal: None,
             };
             for host in (0..2).map(host) {
-                let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
+                let change = PlannedProvisioning::new("4f2a".to_owned(), credential(START), None);
                 assert!(site.tracker().canary.take_slot(&host, change).await);
                 site.tracker().fleet_scan.attempt_ended(&host, &AttemptOutcome::Failed(error.clone()), false);
             }

@@ -17,7 +17,7 @@ impl SeenPort for Confirmations {
 /// An instance without the fleet connection, which is about to configure one server.
 async fn configuring() -> SimulatedTracker {
     let site = SimulatedTracker::start(|settings| settings.servers = None);
-    let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
+    let change = PlannedProvisioning::new("4f2a".to_owned(), credential(START), None);
     assert!(site.tracker().canary.take_slot(&host(1), change).await);
     site
 }
@@ -114,7 +114,7 @@ fn released_server_keeps_only_its_expiry() {
                 .canary
                 .take_slot(
                     &host(2),
-                    PlannedChange { revision: "4f2a".to_owned(), ..PlannedChange::default() }
+                    PlannedProvisioning { revision: "4f2a".to_owned(), ..PlannedProvisioning::default() }
                 )
                 .await
         );

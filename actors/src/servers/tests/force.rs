@@ -30,7 +30,11 @@ fn force_counts_as_of_the_start_of_the_renewal() {
             let renewal = status().unwrap();
             assert!(renewal.is_emergency, "{case}");
             assert_eq!((renewal.is_forced, renewal.may_shut_down), (is_forced, is_forced), "{case}");
-            assert_eq!(tracker.renewal.should_keep_waiting(&host, &expiring), !is_forced, "{case}");
+            assert_eq!(
+                tracker.renewal.should_stay_in_provisioning_mode(&host, &expiring),
+                !is_forced,
+                "{case}"
+            );
 
             apply(RecordEvent::Configuring(provisioning, Box::default(), None));
             assert_eq!(status().unwrap().is_forced, is_forced, "{case}, after the request was met");

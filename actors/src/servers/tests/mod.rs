@@ -221,7 +221,7 @@ impl SimulatedTracker {
         let token = format!("{host} {}", tracker.store.now().0);
         let (credential, ca_expires) = (credential(tracker.store.now().0), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
-        let mut change = PlannedChange::new(
+        let mut change = PlannedProvisioning::new(
             revision,
             ServerCredential { expires, ca_expires, ..credential },
             Some(&token),
@@ -241,7 +241,7 @@ impl SimulatedTracker {
             }
         }
         self.world().waiting.insert(host.clone());
-        if tracker.renewal.should_keep_waiting(&host, &change.credential) {
+        if tracker.renewal.should_stay_in_provisioning_mode(&host, &change.credential) {
             return tracker.fleet_scan.attempt_ended(
                 &host,
                 &AttemptOutcome::Deferred { message: String::new() },

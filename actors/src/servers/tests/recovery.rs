@@ -226,7 +226,7 @@ fn attempt_of_an_earlier_process_confirms_nothing() {
         assert!(
             tracker
                 .canary
-                .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
+                .take_slot(&host(1), PlannedProvisioning::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
         let stored = serde_json::to_string(&tracker.store.lock().records.get(&host(1))).unwrap();
@@ -327,7 +327,7 @@ fn overtaken_attempt_gets_no_slot() {
         site.provision(0..5, Duration::from_secs(1)).await;
 
         let name = host(9);
-        let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
+        let change = PlannedProvisioning::new("4f2a".to_owned(), credential(START), None);
         let elsewhere = async { site.knows(&name, credential(START + 1)) };
         let (is_granted, ()) =
             tokio::join!(biased; site.tracker().canary.take_slot(&name, change), elsewhere);

@@ -184,8 +184,11 @@ fn obstacles_of_the_last_attempt() {
     });
     check(&blocked("put_back", Some(ROLLED_BACK), "planned", true), |site, name| {
         let rollback = Rollback { times: 1, ..Rollback::default() };
-        let planned =
-            PlannedChange { rollback: Some(rollback), credential: credential(START), ..Default::default() };
+        let planned = PlannedProvisioning {
+            rollback: Some(rollback),
+            credential: credential(START),
+            ..Default::default()
+        };
         site.happens(name, RecordEvent::Configuring(renewal(), Box::new(planned), None));
         site.happens(name, RecordEvent::Answered);
     });

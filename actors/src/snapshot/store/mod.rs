@@ -140,7 +140,7 @@ impl<'a> SnapshotStore<'a> {
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
-    pub fn discard_reply(self, name: &Identity) {
+    pub fn discard_rollback_configuration(self, name: &Identity) {
         // A renewal that is under way has its own rollback target, which this rules out.
         self.store.forbid_rollback(name);
 

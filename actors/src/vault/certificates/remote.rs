@@ -21,7 +21,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::certificate::{
     CERTIFICATE, CertificateFacts, armour, blocks, intermediates,
 };
-use quartermaster_proto::helper::judge_certificate;
+use quartermaster_proto::helper::certificate_problems;
 use quartermaster_vault_client::{
     HttpResponse, Method, RequestError, VaultAccess, VaultAuth, VaultClient, error_text,
 };
@@ -388,7 +388,7 @@ impl RemoteAnswer {
         let certificate = armour(&leaf) + &intermediates(&blocks(&issuers, CERTIFICATE));
         let ca = trusted.unwrap_or(issuers);
 
-        let errors = judge_certificate(&certificate, &ca, Some(csr), name.as_str(), now).errors;
+        let errors = certificate_problems(&certificate, &ca, Some(csr), name.as_str(), now).errors;
         if let Some(error) = errors.into_iter().next() {
             return Err(error);
         }

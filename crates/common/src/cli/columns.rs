@@ -51,7 +51,7 @@ pub fn wrap(text: &str, width: usize, max_lines: usize) -> Vec<String> {
 }
 
 /// Formats a table whose rows may have `max_lines` lines. Without a terminal, nothing is wrapped.
-pub fn fitted(mut table: Table, max_lines: usize) -> String {
+pub fn fit_to_terminal(mut table: Table, max_lines: usize) -> String {
     let Some(width) = table.width() else { return table.trim_fmt() };
     let width = usize::from(width);
     let columns = layout(&table, width, max_lines);
@@ -219,7 +219,7 @@ mod tests {
         ]);
         table.add_row(["web1.example.net", "serving", "", "in 19 d 4 h"]);
         table.force_no_tty().set_width(width);
-        fitted(table, 1)
+        fit_to_terminal(table, 1)
     }
 
     #[test]

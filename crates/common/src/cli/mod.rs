@@ -8,7 +8,7 @@ mod program;
 pub mod screen;
 mod suggestions;
 
-pub use self::columns::{fitted, wrap};
+pub use self::columns::{fit_to_terminal, wrap};
 pub use self::out::{list, table};
 pub use self::program::{
     AnyCommand, CommandLine, LogArgs, Program, definition, log_to_stderr, parse, skip_global_flags, start,

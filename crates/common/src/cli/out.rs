@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, presets};
 use rustix::fs::fstat;
 
-use super::columns::fitted;
+use super::columns::fit_to_terminal;
 use quartermaster_kit::text::is_unsafe;
 
 pub use crate::telemetry::say;
@@ -121,7 +121,7 @@ pub(crate) fn list_with_lines(mut table: Table, lines: usize) -> String {
         }
     }
 
-    fitted(table, lines) + "\n"
+    fit_to_terminal(table, lines) + "\n"
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ pub struct Faults {
     texts: BTreeMap<PathBuf, String>,
     places: BTreeMap<String, (PathBuf, TextPosition)>,
     files: Box<ConfigFiles>,
-    /// The unknown keys that are errors. They may be meant for a feature that is used, so [`Self::excuse`] never
+    /// The unknown keys that are errors. They may be meant for a feature that is used, so [`Self::downgrade_unused`] never
     /// turns them into warnings.
     refused_keys: Vec<String>,
     /// The kind of the problems that are added next.
@@ -270,7 +270,7 @@ impl Faults {
     }
 
     /// Turns errors into warnings if `unused` says why their key has no effect. Returns these keys.
-    pub fn excuse(&mut self, unused: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
+    pub fn downgrade_unused(&mut self, unused: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
         let mut excused = Vec::new();
         for fault in self.list.iter_mut().filter(|fault| fault.severity == Severity::Error) {
             let key = fault.key.as_ref().filter(|key| !self.refused_keys.contains(key));

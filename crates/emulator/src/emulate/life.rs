@@ -11,7 +11,9 @@ use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::chain::ServerClaimsOrder;
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::token::parse_server;
-use quartermaster_proto::helper::{HelperReply, NetworkTrust, ReplyTarget, ServerNetwork, judge_reply};
+use quartermaster_proto::helper::{
+    HelperReply, NetworkTrust, ReplyTarget, ServerNetwork, check_reply_for_server,
+};
 
 use super::agents::{Arguments, CONFIG_DIR};
 use super::fault::ServerFault;
@@ -210,7 +212,7 @@ impl EmulatedServer {
         let now = skewed_now.seconds() - self.skewed_time(WallClock::from_seconds(0)).seconds();
         let network =
             ServerNetwork { trust: network.trust.clone(), lists_brokers: true, collectives: Vec::new() };
-        judge_reply(&reply, &server, &network, now).errors.into_iter().next()
+        check_reply_for_server(&reply, &server, &network, now).errors.into_iter().next()
     }
 
     /// Whether all configured brokers are in the reserved domain `invalid`, or are addressed as websockets, which the

@@ -141,7 +141,7 @@ impl Network {
     /// Like real servers, those with a connection of their own then dial these brokers whenever they start in
     /// provisioning mode, and the fleet's brokers when they serve. A shared connection stays with the token's
     /// brokers.
-    pub fn provisioned_at(&self, urls: &[String]) -> Option<Self> {
+    pub fn with_token_brokers(&self, urls: &[String]) -> Option<Self> {
         let jwt = self.signed(|claims| {
             claims.insert("chu".to_owned(), json!(urls.join(",")));
         })?;

@@ -66,7 +66,7 @@ pub struct ReceivedReprovision {
     /// When the credentials that the server had then expire, in Unix seconds.
     pub expires: Option<i64>,
     /// False if the server refused it and stayed in service.
-    pub is_obeyed: bool,
+    pub was_accepted: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize)]

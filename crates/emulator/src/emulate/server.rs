@@ -251,7 +251,7 @@ impl EmulatedServer {
                 sent_ms: request.time.nanos() / 1_000_000,
                 at_ms: true_time.nanos() / 1_000_000,
                 expires: self.record.expires,
-                is_obeyed: result.is_ok(),
+                was_accepted: result.is_ok(),
             });
         } else if is_reprovision && !self.memory.has_seen_authorization_check {
             self.memory.has_seen_authorization_check = true;

@@ -6,14 +6,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::rollout::TextId;
+use crate::rollout::ShortDigest;
 
 /// The inputs of a module on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionId {
-    pub plan: TextId,
+    pub plan: ShortDigest,
     /// The digest of the manifest's values and batch; `None` if the result doesn't depend on them.
-    pub values: Option<TextId>,
+    pub values: Option<ShortDigest>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct RevisionNotice {
     /// The sequence number of that entry. It shows whether the client or the engine is behind.
     pub revision: u64,
     /// See [`RevisionId::values`].
-    pub values: Option<TextId>,
+    pub values: Option<ShortDigest>,
     /// The manifest is that of a rollback.
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
@@ -32,9 +32,9 @@ pub struct RevisionNotice {
     /// A digest of everything that the files were rendered from. Only set if that includes secrets or the
     /// items of other modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub inputs: Option<TextId>,
+    pub inputs: Option<ShortDigest>,
     /// Like `inputs`, but only set if the files change for no other reason than that secrets or items were
     /// rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub undone_files: Option<TextId>,
+    pub undone_files: Option<ShortDigest>,
 }

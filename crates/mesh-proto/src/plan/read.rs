@@ -401,7 +401,7 @@ fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoi
 /// The format of a file or item that isn't managed.
 fn text_format(fields: &mut Fields<'_>) -> Result<Option<Format>, FieldError> {
     let Some(word) = fields.text("format")? else { return Ok(None) };
-    format_named(fields, &word, Format::as_text_str).map(Some)
+    format_named(fields, &word, Format::name_when_unmanaged).map(Some)
 }
 
 fn format_named(

@@ -300,7 +300,7 @@ impl Format {
     }
 
     /// The name used in plans for files and items that aren't managed.
-    pub const fn as_text_str(self) -> &'static str {
+    pub const fn name_when_unmanaged(self) -> &'static str {
         if let Self::Block = self { "lines" } else { self.name() }
     }
 }

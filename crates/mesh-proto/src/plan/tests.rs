@@ -161,7 +161,7 @@ fn how_a_file_is_written_is_complete() {
     let names = Format::ALL.map(Format::name).join(", ");
     let formats = format!("provisioning.files[1].managed.format: must be one of {names}");
     check_fault(r#""format":"toml""#, r#""format":"xml""#, &formats);
-    let names = Format::ALL.map(Format::as_text_str).join(", ");
+    let names = Format::ALL.map(Format::name_when_unmanaged).join(", ");
     let formats = format!("provisioning.files[3].format: must be one of {names}");
     check_fault(r#""filters":true"#, r#""format":"block""#, &formats);
     let twice = "provisioning.files[1].format: is already set in `managed`";

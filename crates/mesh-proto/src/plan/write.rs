@@ -219,5 +219,5 @@ pub(super) fn on_change<S: Serializer>(on_change: &Option<OnChange>, out: S) -> 
     reason = "the form that serde's `serialize_with` asks for"
 )]
 pub(super) fn text_format<S: Serializer>(format: &Option<Format>, out: S) -> Result<S::Ok, S::Error> {
-    format.map(Format::as_text_str).serialize(out)
+    format.map(Format::name_when_unmanaged).serialize(out)
 }

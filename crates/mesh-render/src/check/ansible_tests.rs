@@ -32,9 +32,7 @@ fn prepared(members: &str, texts: &[(&str, &str)]) -> Result<Prepared, String> {
 
 fn rendered(members: &str, texts: &[(&str, &str)], values: &[(&str, &str)]) -> Result<String, String> {
     let prepared = prepared(members, texts)?;
-    let ContentSource::Template(source, meanings) = &prepared.files[0].rendered else {
-        panic!("no template")
-    };
+    let ContentSource::Template(source, origins) = &prepared.files[0].rendered else { panic!("no template") };
 
     let mut given = Vec::new();
     for found in source.template.placeholders() {
@@ -47,7 +45,7 @@ fn rendered(members: &str, texts: &[(&str, &str)], values: &[(&str, &str)]) -> R
             None => return Err(format!("waits for {}", found.name)),
         });
     }
-    let text = source.render(meanings, &given).map_err(|error| error.to_string())?;
+    let text = source.render(origins, &given).map_err(|error| error.to_string())?;
     Ok(String::from_utf8(text).unwrap())
 }
 

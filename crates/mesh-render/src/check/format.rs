@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
 use super::secrets::{first_misread_secret, suggested_filter};
-use super::{CheckError, Meaning, ParsedTemplate};
+use super::{CheckError, ParsedTemplate, PlaceholderOrigin};
 use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
 use crate::template::jinja::Rendered;
@@ -109,9 +109,9 @@ impl ParsedTemplate {
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
     /// another text. The error names the first such value.
-    pub fn render(&self, meanings: &[Meaning], values: &[Value]) -> Result<Vec<u8>, CheckError> {
+    pub fn render(&self, origins: &[PlaceholderOrigin], values: &[Value]) -> Result<Vec<u8>, CheckError> {
         let Some(jinja) = &self.jinja else {
-            let values = self.apply_filters(meanings, values)?;
+            let values = self.apply_filters(origins, values)?;
             return self.render_checked(&self.template, values, |line| line);
         };
 
@@ -126,7 +126,7 @@ impl ParsedTemplate {
         let outputs = outputs.into_iter().map(|(output, is_secret)| {
             let kind = if is_secret {
                 Kind::Secret
-            } else if is_collection(&output, meanings, values) {
+            } else if is_collection(&output, origins, values) {
                 Kind::Collected
             } else {
                 Kind::Config
@@ -138,11 +138,11 @@ impl ParsedTemplate {
 
     fn apply_filters(
         &self,
-        meanings: &[Meaning],
+        origins: &[PlaceholderOrigin],
         values: &[Value],
     ) -> Result<Vec<(InsertedValue, Kind)>, CheckError> {
         let mut filtered = Vec::new();
-        for (at, (placeholder, origin)) in self.template.placeholders().zip(meanings).enumerate() {
+        for (at, (placeholder, origin)) in self.template.placeholders().zip(origins).enumerate() {
             let value = values.get(at).cloned().unwrap_or_default();
             let inserted = InsertedValue::new(value, &placeholder.filters)
                 .map_err(|error| CheckError::value(placeholder, error.into()))?;
@@ -171,7 +171,7 @@ impl ParsedTemplate {
         };
 
         let Some((found, (value, kind))) = template.placeholders().zip(&context.values).nth(at) else {
-            return Err(self.format_error(ManagedError::Broken { format: format.as_text_str() }));
+            return Err(self.format_error(ManagedError::Broken { format: format.name_when_unmanaged() }));
         };
         // The usual advice is to add a filter, which is of no use if the value has the right one already.
         let has_line_break = chomped(value.intended.as_bytes()).is_some();
@@ -199,7 +199,7 @@ impl ParsedTemplate {
 
     /// Checks that the template has the declared format and can be merged into a file, before any value is
     /// known.
-    pub(super) fn check_format(&self, meanings: &[Meaning]) -> Result<(), CheckError> {
+    pub(super) fn check_format(&self, origins: &[PlaceholderOrigin]) -> Result<(), CheckError> {
         let Some(format) = self.format else { return Ok(()) };
         if self.jinja.is_some() {
             // The text of a Jinja template depends on its values.
@@ -207,7 +207,7 @@ impl ParsedTemplate {
         }
 
         let context =
-            RenderContext { format, template: &self.template, values: self.apply_filters(meanings, &[])? };
+            RenderContext { format, template: &self.template, values: self.apply_filters(origins, &[])? };
         let text = context.with_dummy_values(|_| true);
         settings(format, &text).map_err(|error| self.format_error(error))?;
 
@@ -256,8 +256,8 @@ impl ParsedTemplate {
 }
 
 /// Whether an output of a Jinja template is the text of one of its collections.
-fn is_collection(output: &InsertedValue, meanings: &[Meaning], values: &[Value]) -> bool {
-    meanings.iter().zip(values).any(|(origin, value)| {
+fn is_collection(output: &InsertedValue, origins: &[PlaceholderOrigin], values: &[Value]) -> bool {
+    origins.iter().zip(values).any(|(origin, value)| {
         origin.kind() == Kind::Collected && value.as_bytes() == output.intended.as_bytes()
     })
 }

@@ -28,16 +28,14 @@ fn prepared(format: &str, template: &str) -> Result<Prepared, String> {
 
 fn rendered(format: &str, template: &str) -> Result<String, String> {
     let prepared = prepared(format, template)?;
-    let ContentSource::Template(source, meanings) = &prepared.files[0].rendered else {
-        panic!("no template")
-    };
+    let ContentSource::Template(source, origins) = &prepared.files[0].rendered else { panic!("no template") };
     let value = |found: &Placeholder| {
         let text = VALUES.iter().find(|(name, _)| *name == found.name);
         text.map_or_default(|(_, text)| Value::stored(&Json::read(text).unwrap()).unwrap())
     };
     let values: Vec<Value> = source.template.placeholders().map(value).collect();
     source
-        .render(meanings, &values)
+        .render(origins, &values)
         .map(|text| String::from_utf8(text).unwrap())
         .map_err(|error| error.to_string())
 }

@@ -25,7 +25,7 @@ use quartermaster_mesh_proto::plan::{
 use quartermaster_mesh_proto::records::Need;
 use quartermaster_mesh_proto::registry::RegistryEntry;
 pub(crate) use resolve::ValueFault;
-pub use resolve::{CheckError, Meaning, NeededValue, binding, provision_of, secret_of};
+pub use resolve::{CheckError, NeededValue, PlaceholderOrigin, binding, find_provision_and_key, secret_of};
 
 use self::resolve::{resolve_placeholder, similar_name};
 use crate::archive::Templates;
@@ -45,7 +45,7 @@ pub struct PreparedFile {
 #[derive(Debug, Clone)]
 pub enum ContentSource {
     /// A template, with the origin of each placeholder, in order.
-    Template(ParsedTemplate, Vec<Meaning>),
+    Template(ParsedTemplate, Vec<PlaceholderOrigin>),
     /// A single value, which is the whole content.
     Value(NeededValue),
 }
@@ -92,19 +92,19 @@ pub fn prepare(
     }
 
     for (file, source) in plan.contents.files.iter().zip(sources.files) {
-        let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
-        let sensitive = meanings.iter().any(|origin| matches!(origin.kind(), Kind::Secret | Kind::Consumers));
+        let origins = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
+        let sensitive = origins.iter().any(|origin| matches!(origin.kind(), Kind::Secret | Kind::Consumers));
         if sensitive {
-            check_sensitive_file(file, &meanings)?;
+            check_sensitive_file(file, &origins)?;
         }
 
-        let rendered = ContentSource::Template(source, meanings);
+        let rendered = ContentSource::Template(source, origins);
         prepared.files.push(PreparedFile { path: file.path.clone(), rendered, sensitive });
     }
 
     for (item, source) in plan.contents.items.iter().zip(sources.items) {
-        let meanings = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
-        for (placeholder, origin) in source.template.placeholders().zip(&meanings) {
+        let origins = resolve_placeholders(node, module, plan, &source, &mut prepared)?;
+        for (placeholder, origin) in source.template.placeholders().zip(&origins) {
             let what = match origin.kind() {
                 Kind::Secret => {
                     "a collection item cannot contain secrets, because it is stored in a bucket \
@@ -120,7 +120,7 @@ pub fn prepare(
             return Err(source.placeholder_error(placeholder, what, similar_name(plan, placeholder)));
         }
 
-        let rendered = ContentSource::Template(source, meanings);
+        let rendered = ContentSource::Template(source, origins);
         prepared.items.push(PreparedItem { collection: item.collection.clone(), rendered });
     }
 
@@ -129,13 +129,13 @@ pub fn prepare(
 
 /// Checks that a file with secrets, or with the credentials of consumers, is private enough. `Owned` means
 /// that no other program writes a part of it.
-fn check_sensitive_file(file: &FilePlan, meanings: &[Meaning]) -> Result<(), CheckError> {
+fn check_sensitive_file(file: &FilePlan, origins: &[PlaceholderOrigin]) -> Result<(), CheckError> {
     let fault = |what| CheckError::File { path: file.path.clone(), what };
     if file.attributes.mode.is_some_and(Mode::is_open_to_others) {
         return Err(fault("the file contains a secret, but its `mode` allows other users to read it"));
     }
 
-    let has_consumers = meanings.iter().any(|origin| origin.kind() == Kind::Consumers);
+    let has_consumers = origins.iter().any(|origin| origin.kind() == Kind::Consumers);
     if has_consumers && file.write != WriteMode::Owned {
         return Err(fault("a file that lists a provider's consumers must be `owned`"));
     }
@@ -194,12 +194,12 @@ fn resolve_placeholders(
     plan: &Plan,
     source: &ParsedTemplate,
     prepared: &mut Prepared,
-) -> Result<Vec<Meaning>, CheckError> {
+) -> Result<Vec<PlaceholderOrigin>, CheckError> {
     let mut found = Vec::new();
     for placeholder in source.template.placeholders() {
         let origin = resolve_placeholder(module, node, plan, placeholder)
             .map_err(|what| source.placeholder_error(placeholder, what, similar_name(plan, placeholder)))?;
-        if let Meaning::Needed(want) | Meaning::Bound(want, _) = &origin {
+        if let PlaceholderOrigin::Needed(want) | PlaceholderOrigin::Bound(want, _) = &origin {
             prepared.wants.insert(want.clone());
             if !placeholder.is_optional {
                 prepared.required.insert(want.clone());
@@ -319,7 +319,7 @@ pub fn needs(
 fn owner(kind: &str, name: &str, plan: &Plan, registry: &BTreeMap<Kind, RegistryEntry>) -> Option<String> {
     let kind = Kind::from_name(kind)?;
     if kind == Kind::Bound {
-        return provision_of(plan, name).ok().map(|(entry, _)| entry.provider.clone());
+        return find_provision_and_key(plan, name).ok().map(|(entry, _)| entry.provider.clone());
     }
     registry.get(&kind).map(|entry| entry.owner.clone())
 }

@@ -3,7 +3,7 @@
 //! The value of `${kind:name}` is either in the plan itself, as a placement value, or must be fetched (a
 //! [`NeededValue`]).
 
-use quartermaster_common::suggest::{hint, misspells};
+use quartermaster_common::suggest::{find_misspelled, hint};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{Plan, ProvisionPlan};
@@ -116,7 +116,7 @@ impl NeededValue {
 
 /// The source of a placeholder's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Meaning {
+pub enum PlaceholderOrigin {
     /// A placement value in the plan.
     Placement(Kind, String),
     /// A value from elsewhere.
@@ -125,7 +125,7 @@ pub enum Meaning {
     Bound(NeededValue, String),
 }
 
-impl Meaning {
+impl PlaceholderOrigin {
     /// Returns the kind of the value. The older kinds of collections count as collections.
     pub(super) const fn kind(&self) -> Kind {
         match self {
@@ -141,14 +141,16 @@ pub(super) fn resolve_placeholder(
     node: &str,
     plan: &Plan,
     found: &Placeholder,
-) -> Result<Meaning, &'static str> {
+) -> Result<PlaceholderOrigin, &'static str> {
     let Some(kind) = Kind::from_name(&found.kind) else { return Err("unknown kind of placeholder") };
     let name = found.name.clone();
 
     Ok(match kind {
-        Kind::Dir | Kind::Access | Kind::Port | Kind::Seat | Kind::Machine => Meaning::Placement(kind, name),
-        Kind::Config => Meaning::Needed(NeededValue::Config(name)),
-        Kind::Secret => Meaning::Needed(NeededValue::Vault(
+        Kind::Dir | Kind::Access | Kind::Port | Kind::Seat | Kind::Machine => {
+            PlaceholderOrigin::Placement(kind, name)
+        }
+        Kind::Config => PlaceholderOrigin::Needed(NeededValue::Config(name)),
+        Kind::Secret => PlaceholderOrigin::Needed(NeededValue::Vault(
             secret_of(module, node, plan, &name).ok_or("the module's plan does not list this secret")?,
         )),
         // The last three are older spellings for collections.
@@ -157,20 +159,20 @@ pub(super) fn resolve_placeholder(
             if !plan.contents.collections.iter().any(|entry| entry.collection == collection) {
                 return Err("the module's plan does not list this collection");
             }
-            Meaning::Needed(NeededValue::Collection(collection))
+            PlaceholderOrigin::Needed(NeededValue::Collection(collection))
         }
         Kind::Consumers if plan.contents.provides.contains(&name) => {
-            Meaning::Needed(NeededValue::Consumers(name))
+            PlaceholderOrigin::Needed(NeededValue::Consumers(name))
         }
         Kind::Consumers => return Err("the module's plan does not list this service in `provides`"),
         Kind::Bound => {
-            let (entry, key) = provision_of(plan, &name)?;
+            let (entry, key) = find_provision_and_key(plan, &name)?;
             let want = NeededValue::Bound {
                 provider: entry.provider.clone(),
                 provision: entry.provision.clone(),
                 local: entry.local.clone(),
             };
-            Meaning::Bound(want, key.to_owned())
+            PlaceholderOrigin::Bound(want, key.to_owned())
         }
     })
 }
@@ -205,7 +207,7 @@ pub(super) fn similar_name(plan: &Plan, found: &Placeholder) -> Option<String> {
         Some(_) => return None,
     };
 
-    misspells(&name, known.iter().map(String::as_str)).map(str::to_owned)
+    find_misspelled(&name, known.iter().map(String::as_str)).map(str::to_owned)
 }
 
 /// Returns the vault's name of a secret or a credential in the plan.
@@ -230,7 +232,7 @@ pub fn binding(entry: &ProvisionPlan, node: &str, module: &str) -> Binding {
 }
 
 /// Returns the entry and the key for `provision[.local]:key`.
-pub fn provision_of<'p, 'n>(
+pub fn find_provision_and_key<'p, 'n>(
     plan: &'p Plan,
     name: &'n str,
 ) -> Result<(&'p ProvisionPlan, &'n str), &'static str> {

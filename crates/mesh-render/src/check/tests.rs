@@ -228,16 +228,14 @@ pub(super) fn rendered(format: &str, template: &str, values: &[(&str, &str)]) ->
     let plan = plan(&file);
     let sources = read(&plan.contents, &templates(&[("a", template)])).unwrap();
     let prepared = prepare("web1", "forge", &plan, sources).map_err(|error| error.to_string())?;
-    let ContentSource::Template(source, meanings) = &prepared.files[0].rendered else {
-        panic!("no template")
-    };
+    let ContentSource::Template(source, origins) = &prepared.files[0].rendered else { panic!("no template") };
     let value = |name: &str| values.iter().find(|(found, _)| *found == name).unwrap().1;
     let values: Vec<Value> = source
         .template
         .placeholders()
         .map(|found| Value::stored(&Json::from_bucket(value(&found.name).as_bytes()).unwrap()).unwrap())
         .collect();
-    let content = source.render(meanings, &values).map_err(|error| error.to_string())?;
+    let content = source.render(origins, &values).map_err(|error| error.to_string())?;
     Ok(String::from_utf8(content).unwrap())
 }
 
@@ -366,11 +364,9 @@ pub(crate) fn render_secret(format: &str, template: &str, secret: &[u8]) -> Resu
         r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned","filters":true,"engine":"{engine}","format":"{format}"}}],"secrets":[{{"name":"v"}}]"#
     );
     let prepared = checked(&members, template, "")?;
-    let ContentSource::Template(source, meanings) = &prepared.files[0].rendered else {
-        panic!("no template")
-    };
-    let values = vec![Value::bytes(secret.to_vec()); meanings.len()];
-    source.render(meanings, &values).map_err(|error| error.to_string())
+    let ContentSource::Template(source, origins) = &prepared.files[0].rendered else { panic!("no template") };
+    let values = vec![Value::bytes(secret.to_vec()); origins.len()];
+    source.render(origins, &values).map_err(|error| error.to_string())
 }
 
 #[test]

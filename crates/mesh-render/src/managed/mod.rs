@@ -93,7 +93,7 @@ mod pairs {
 impl FileClaims {
     /// Forgets the old texts when a file that the engine wrote as a whole becomes managed, because they were
     /// the engine's own. The root's stays, because it only says how the empty file was written.
-    pub fn own_all(&mut self) {
+    pub fn forget_original_texts(&mut self) {
         self.taken.texts.retain(|path, _| path.is_empty());
     }
 }
@@ -215,7 +215,7 @@ pub fn is_blank(format: Format, content: &[u8]) -> bool {
 }
 
 /// True if both texts have the same settings, in any order.
-pub fn means_the_same(format: Format, a: &[u8], b: &[u8]) -> bool {
+pub fn has_same_settings(format: Format, a: &[u8], b: &[u8]) -> bool {
     let sorted = |text| settings(format, text).ok().map(BTreeSet::from_iter);
     format != Format::Block && sorted(a).is_some_and(|a| Some(a) == sorted(b))
 }

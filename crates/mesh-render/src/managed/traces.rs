@@ -56,7 +56,7 @@ impl FileClaims {
     }
 
     /// True if `text` has a trace that doesn't come from `fragment`, which has no secret.
-    pub fn has_trace(&self, format: Format, text: &[u8], fragment: &[u8]) -> bool {
+    pub fn may_contain_secret(&self, format: Format, text: &[u8], fragment: &[u8]) -> bool {
         let in_text = traces_in_values_and_lines(format, text);
         let harmless = traces_in_values_and_lines(format, fragment);
         in_text.difference(&harmless).any(|hash| self.taken.traces.contains(hash))

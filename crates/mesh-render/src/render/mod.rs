@@ -20,7 +20,9 @@ use quartermaster_mesh_proto::vault::SecretName;
 
 pub use self::consumers::Consumers;
 pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
-use crate::check::{CheckError, ContentSource, Meaning, NeededValue, ParsedTemplate, Prepared, ValueFault};
+use crate::check::{
+    CheckError, ContentSource, NeededValue, ParsedTemplate, PlaceholderOrigin, Prepared, ValueFault,
+};
 use crate::template::{Placeholder, Value};
 
 /// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
@@ -102,11 +104,11 @@ impl Values<'_> {
     }
 
     /// Like `complete`, for a single item.
-    pub fn complete_for(&self, rendered: &ContentSource) -> Result<(), Incomplete> {
+    pub fn check_item_complete(&self, rendered: &ContentSource) -> Result<(), Incomplete> {
         let mut blockers = Blockers::default();
-        if let ContentSource::Template(_, meanings) = rendered {
-            for origin in meanings {
-                if let Meaning::Needed(want) | Meaning::Bound(want, _) = origin {
+        if let ContentSource::Template(_, origins) = rendered {
+            for origin in origins {
+                if let PlaceholderOrigin::Needed(want) | PlaceholderOrigin::Bound(want, _) = origin {
                     self.check(want, &mut blockers);
                 }
             }
@@ -118,18 +120,18 @@ impl Values<'_> {
 
     /// Checks placement values, such as ports, which the plan itself has, and the keys of bound values.
     fn check_keys(&self, rendered: &ContentSource, blockers: &mut Blockers) {
-        let ContentSource::Template(source, meanings) = rendered else { return };
-        for (placeholder, origin) in source.template.placeholders().zip(meanings) {
+        let ContentSource::Template(source, origins) = rendered else { return };
+        for (placeholder, origin) in source.template.placeholders().zip(origins) {
             let is_missing = match origin {
-                Meaning::Placement(kind, name) => {
+                PlaceholderOrigin::Placement(kind, name) => {
                     self.check_registry(*kind, blockers);
                     self.plan.placement.get(kind).is_none_or(|values| !values.contains_key(name))
                 }
-                Meaning::Bound(want, key) => match self.found.get(want) {
+                PlaceholderOrigin::Bound(want, key) => match self.found.get(want) {
                     Some(ValueState::Here(StoredValue::Bound(served))) => served.get(key).is_none(),
                     _ => false,
                 },
-                Meaning::Needed(_) => false,
+                PlaceholderOrigin::Needed(_) => false,
             };
             if is_missing && !placeholder.is_optional {
                 blockers.add_missing(&placeholder.kind, &placeholder.name, MissingReason::Absent);
@@ -214,8 +216,8 @@ impl Values<'_> {
                 Some(ValueState::Here(StoredValue::Secret(value))) => value.as_bytes().to_vec(),
                 _ => Vec::new(),
             }),
-            ContentSource::Template(source, meanings) => {
-                source.render(meanings, &self.values_for(source, meanings, skipped)?)
+            ContentSource::Template(source, origins) => {
+                source.render(origins, &self.values_for(source, origins, skipped)?)
             }
         }
     }
@@ -232,10 +234,10 @@ impl Values<'_> {
     fn values_for(
         &self,
         source: &ParsedTemplate,
-        meanings: &[Meaning],
+        origins: &[PlaceholderOrigin],
         skipped: &mut Skipped,
     ) -> Result<Vec<Value>, CheckError> {
-        let found = source.template.placeholders().zip(meanings);
+        let found = source.template.placeholders().zip(origins);
         let values = found.map(|(placeholder, origin)| match self.value(origin, skipped) {
             // Only templates with Ansible's rules accept null. For others it is an error.
             Err(ValueError::Null) if source.follows_ansible() => Ok(Value::null()),
@@ -248,21 +250,21 @@ impl Values<'_> {
     /// other errors.
     pub fn missing_in_branch<'s>(&self, rendered: &'s ContentSource) -> Option<&'s Placeholder> {
         match rendered {
-            ContentSource::Template(source, meanings) if source.follows_ansible() => {
-                source.first_missing(&self.values_for(source, meanings, &mut Skipped::new()).ok()?)
+            ContentSource::Template(source, origins) if source.follows_ansible() => {
+                source.first_missing(&self.values_for(source, origins, &mut Skipped::new()).ok()?)
             }
             _ => None,
         }
     }
 
-    fn value(&self, origin: &Meaning, skipped: &mut Skipped) -> Result<Value, ValueError> {
+    fn value(&self, origin: &PlaceholderOrigin, skipped: &mut Skipped) -> Result<Value, ValueError> {
         let stored = |value: Option<&Json>| value.map_or(Ok(Value::default()), Value::stored);
         let (want, key) = match origin {
-            Meaning::Placement(kind, name) => {
+            PlaceholderOrigin::Placement(kind, name) => {
                 return stored(self.plan.placement.get(kind).and_then(|values| values.get(name)));
             }
-            Meaning::Needed(want) => (want, ""),
-            Meaning::Bound(want, key) => (want, key.as_str()),
+            PlaceholderOrigin::Needed(want) => (want, ""),
+            PlaceholderOrigin::Bound(want, key) => (want, key.as_str()),
         };
 
         // Callers make sure that only values with a default are missing.

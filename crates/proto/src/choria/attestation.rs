@@ -147,7 +147,7 @@ pub enum AttestationError {
 
 impl AttestationError {
     /// Whether the reply to a later `inventory` may have a valid attestation.
-    pub const fn may_pass(&self) -> bool {
+    pub const fn may_be_fixed_by_retry(&self) -> bool {
         matches!(self, Self::Missing | Self::OtherKey)
     }
 }

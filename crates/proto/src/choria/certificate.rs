@@ -112,7 +112,7 @@ pub(crate) fn request_key(csr: &str) -> Option<Vec<u8>> {
 ///
 /// It finds mistakes and decides on no access: a signature of an unknown kind counts as good.
 /// [`super::trust::verify`] says whether Choria accepts the certificate.
-pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
+pub fn chains_to_root(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =
         [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());
 

@@ -16,8 +16,8 @@ pub use input::{
 };
 pub use needs::{
     NetworkTrust, OwnBrokers, ReplyProblems, ReplyTarget, ServerCertainties, ServerNetwork,
-    judge_certificate, judge_reply, judge_reply_given, out_of_reach, problems_in_every_network,
-    reprovision_obstacle,
+    certificate_problems, check_reply_for_server, check_reply_with_certainties, problems_in_every_network,
+    reprovision_obstacle, unreachable_collectives_problem,
 };
 pub use policy::findings::{locked_out_admins, policy_findings};
 pub use policy::{PolicyCaller, ReprovisionAuthority, action_policies_allow};

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use quartermaster_kit::text::escape_bounded;
 
-pub use self::certificates::judge_certificate;
+pub use self::certificates::certificate_problems;
 pub use self::destination::OwnBrokers;
 use self::destination::host_and_port;
 use super::HelperReply;
@@ -105,18 +105,18 @@ impl ServerCertainties {
         Self { joins_network: true, provisions_by_default: true, has_no_other_settings: true };
 }
 
-/// Like [`judge_reply_given`], with [`ServerCertainties::ALL`].
-pub fn judge_reply(
+/// Like [`check_reply_with_certainties`], with [`ServerCertainties::ALL`].
+pub fn check_reply_for_server(
     reply: &HelperReply,
     server: &ReplyTarget<'_>,
     network: &ServerNetwork,
     now: i64,
 ) -> ReplyProblems {
-    judge_reply_given(reply, server, network, ServerCertainties::ALL, now)
+    check_reply_with_certainties(reply, server, network, ServerCertainties::ALL, now)
 }
 
 /// Judges a reply that configures a server. `now` is in Unix seconds.
-pub fn judge_reply_given(
+pub fn check_reply_with_certainties(
     reply: &HelperReply,
     server: &ReplyTarget<'_>,
     network: &ServerNetwork,
@@ -146,7 +146,7 @@ pub fn reprovision_obstacle(
     network: &ServerNetwork,
     callers: &[PolicyCaller],
 ) -> Option<String> {
-    if let Some(problem) = out_of_reach(reply, network) {
+    if let Some(problem) = unreachable_collectives_problem(reply, network) {
         return Some(problem);
     }
 
@@ -172,7 +172,7 @@ fn listed_and_allowed_collectives(reply: &HelperReply) -> (Vec<&str>, Vec<&str>)
 }
 
 /// Why a server with this configuration would be in none of the collectives in which we look for it.
-pub fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
+pub fn unreachable_collectives_problem(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
     let (_, joined) = listed_and_allowed_collectives(reply);
     let searched = &network.collectives;
     let is_found = searched.is_empty() || searched.iter().any(|name| joined.contains(&name.as_str()));
@@ -591,7 +591,7 @@ impl<'a> ReplyChecker<'a> {
             self.warn(problem);
         }
 
-        if let Some(problem) = out_of_reach(self.reply, self.network) {
+        if let Some(problem) = unreachable_collectives_problem(self.reply, self.network) {
             self.warn(problem);
         }
     }

@@ -60,7 +60,7 @@ pub struct HelperReply {
 
 impl HelperReply {
     /// The keys that end the attempt without configuring the server.
-    pub const ENDING_KEYS: [&str; 2] = ["defer", "shutdown"];
+    pub const DEFER_AND_SHUTDOWN_KEYS: [&str; 2] = ["defer", "shutdown"];
     /// All other keys. Rules may set these, and `helper test` warns of any that is not listed.
     pub const CONTENT_KEYS: [&str; 11] = [
         "msg",

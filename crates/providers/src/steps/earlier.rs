@@ -51,5 +51,5 @@ pub fn select_outputs<'p>(outputs: &Members, paths: impl IntoIterator<Item = &'p
     let reference =
         |path: &OutputPath| StepReference { path: path.iter().cloned().map(Segment::Key).collect() };
     let references: Vec<_> = paths.into_iter().map(reference).collect();
-    super::pruned(outputs, &references)
+    super::referenced_values(outputs, &references)
 }

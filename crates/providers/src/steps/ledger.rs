@@ -380,7 +380,7 @@ impl StepLog {
 
     /// Changes the owner. Only the owner may write, so a provisioning attempt that was replaced but is still running
     /// can't.
-    pub fn give_to(&self, owner: u64) {
+    pub fn set_owner(&self, owner: u64) {
         self.lock().owner = owner;
     }
 

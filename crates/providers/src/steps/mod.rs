@@ -34,7 +34,7 @@ pub(crate) use ledger::UndoState;
 pub use ledger::{EntryState, Ledger, StepEntry, StepLog, UnresolvedReason, UnresolvedStep};
 pub use record::LedgerRecord;
 pub use retry::StepRetry;
-pub use scope::{helper_secrets, mask, pruned};
+pub use scope::{helper_secrets, mask, referenced_values};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -13,7 +13,10 @@ const SHORTEST_SECRET: usize = 5;
 
 /// Returns the part of `roots` that these references use. The whole can be large, and what the later steps
 /// need has to be saved, so that they can continue after a restart.
-pub fn pruned<'r>(roots: &Members, references: impl IntoIterator<Item = &'r StepReference>) -> Members {
+pub fn referenced_values<'r>(
+    roots: &Members,
+    references: impl IntoIterator<Item = &'r StepReference>,
+) -> Members {
     let mut kept = Members::new();
     for reference in references {
         let Some((Segment::Key(name), path)) = reference.path.split_first() else { continue };
@@ -81,7 +84,7 @@ mod tests {
         let Ok(Value::Object(roots)) = Value::from_json(roots, &Limits::PROVIDER) else { panic!() };
         let kept = |text: &str| {
             let template = StepTemplate::read(&text.into()).unwrap();
-            Value::Object(pruned(&roots, template.references())).to_json()
+            Value::Object(referenced_values(&roots, template.references())).to_json()
         };
 
         assert_eq!(kept("${server.facts.os}"), r#"{"server":{"facts":{"os":"linux"}}}"#);

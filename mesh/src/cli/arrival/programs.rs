@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_mesh_proto::health::{ChangeHealth, PlannedPrograms, Verdict, check_failure};
 use quartermaster_mesh_proto::plan::Plan;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use crate::cli::rollout::retry_during_failover;
 use crate::control::rollout::{HealthObserver, SILENT, WatchResult, WatchTimes, ask_outside_rollout};
@@ -77,7 +77,7 @@ impl Watch {
 pub(super) struct ProgramWatch {
     watches: BTreeMap<Place, Watch>,
     /// By the ID of a plan; `None` if it has no programs.
-    times: BTreeMap<TextId, Option<WatchTimes>>,
+    times: BTreeMap<ShortDigest, Option<WatchTimes>>,
 }
 
 impl ProgramWatch {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_render::check::NeededValue;
 
@@ -28,8 +28,8 @@ struct RolledBackInputs {
 
 impl RenderedInputs {
     /// Identifies all inputs together.
-    pub(super) fn id(&self) -> TextId {
-        TextId::of(encode(self))
+    pub(super) fn id(&self) -> ShortDigest {
+        ShortDigest::of(encode(self))
     }
 
     /// Whether these inputs differ from the `earlier` ones, and only by rollbacks.
@@ -42,7 +42,10 @@ impl RenderedInputs {
 }
 
 /// The names that were added, dropped or changed.
-fn changed_names(old: &BTreeMap<String, TextId>, new: &BTreeMap<String, TextId>) -> BTreeSet<String> {
+fn changed_names(
+    old: &BTreeMap<String, ShortDigest>,
+    new: &BTreeMap<String, ShortDigest>,
+) -> BTreeSet<String> {
     let names = old.keys().chain(new.keys());
     names.filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
 }
@@ -56,11 +59,11 @@ impl InputHistory {
     }
 }
 
-fn keyed_digest(key: &DigestKey, content: &[u8]) -> TextId {
-    TextId::of(key.digest(content, true))
+fn keyed_digest(key: &DigestKey, content: &[u8]) -> ShortDigest {
+    ShortDigest::of(key.digest(content, true))
 }
 
-fn value_digest(key: &DigestKey, value: &StoredValue) -> TextId {
+fn value_digest(key: &DigestKey, value: &StoredValue) -> ShortDigest {
     match value {
         StoredValue::Json(json) => keyed_digest(key, json.get().as_bytes()),
         StoredValue::Secret(secret) => keyed_digest(key, secret.as_bytes()),
@@ -91,7 +94,7 @@ impl Module {
         let key = &self.node.digest_key;
         let mut secrets = BTreeMap::new();
         let mut contributions = BTreeMap::<String, Vec<(&String, &String)>>::new();
-        let mut other_digests = vec![Some(TextId::from(&assigned.digest))];
+        let mut other_digests = vec![Some(ShortDigest::from(&assigned.digest))];
         for (want, state) in found {
             match (want, state) {
                 (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
@@ -183,7 +186,7 @@ mod tests {
 
     /// The digits stand for the secret `pw`, the items of `port` and the other inputs; `-` for no item.
     fn inputs(digits: &str) -> RenderedInputs {
-        let digit = |at: usize| digits[at..=at].parse::<u64>().ok().map(TextId);
+        let digit = |at: usize| digits[at..=at].parse::<u64>().ok().map(ShortDigest);
         RenderedInputs {
             secrets: [("pw".to_owned(), digit(0).unwrap())].into(),
             items: digit(1).map(|digest| ("port".to_owned(), digest)).into_iter().collect(),

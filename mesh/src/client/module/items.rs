@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use quartermaster_mesh_proto::records::CollectionItem;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::Manifest;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_render::check::{NeededValue, Prepared};
 use quartermaster_mesh_render::render::{Incomplete, Values};
 
@@ -27,11 +27,11 @@ pub(super) struct OwnItems {
 }
 
 /// The sequence number of a module's assignment, and the digest of its values.
-type ItemOrigin = (u64, Option<TextId>);
+type ItemOrigin = (u64, Option<ShortDigest>);
 
 /// The digest of each item and the revision that it was last rendered from, by collection.
 #[derive(Default)]
-pub(super) struct ItemDigests(BTreeMap<String, (TextId, ItemOrigin)>);
+pub(super) struct ItemDigests(BTreeMap<String, (ShortDigest, ItemOrigin)>);
 
 impl ItemDigests {
     /// Returns the collections that differ from the last call. After a start, that is all of them.
@@ -40,7 +40,7 @@ impl ItemDigests {
         let mut changed: Vec<_> = dropped.map(|(collection, _)| collection).collect();
 
         for CollectionItem { collection, text, .. } in rendered {
-            let digest = TextId::of(text);
+            let digest = ShortDigest::of(text);
             let last = self.0.insert(collection.clone(), (digest, origin));
             if last.is_none_or(|(old, _)| old != digest) {
                 changed.push(collection.clone());
@@ -64,7 +64,7 @@ impl Module {
         let mut items = OwnItems::default();
         for item in &prepared.items {
             items.collections.insert(item.collection.clone());
-            if values.complete_for(&item.rendered).is_err() {
+            if values.check_item_complete(&item.rendered).is_err() {
                 continue;
             }
 
@@ -163,6 +163,6 @@ mod tests {
 
         assert_eq!(digests.update(&items("good"), (3, None)), ["rules"]);
         assert!(digests.are_from_same_revision(&items("later"), (3, None)));
-        assert!(!digests.are_from_same_revision(&items("later"), (3, Some(TextId(1)))));
+        assert!(!digests.are_from_same_revision(&items("later"), (3, Some(ShortDigest(1)))));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quartermaster_mesh_proto::engine_socket::{RequestCode, RevisionNotice};
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::Manifest;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
 
 use super::writing::{first_failure, rejection};
@@ -27,7 +27,7 @@ pub(super) struct RevisionNoticeState {
     pub manifest: Option<Manifest>,
     /// See [`RevisionNotice::inputs`]. `None` until the files are rendered, or a secret is known to be
     /// absent.
-    pub inputs: Option<TextId>,
+    pub inputs: Option<ShortDigest>,
     pub is_input_rollback: bool,
     /// When to repeat a notice that has failed.
     pub retry_at: Option<Duration>,

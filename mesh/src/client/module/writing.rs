@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
-use quartermaster_mesh_render::check::{ContentSource, Meaning, NeededValue, PreparedFile};
+use quartermaster_mesh_render::check::{ContentSource, NeededValue, PlaceholderOrigin, PreparedFile};
 
 use super::Blocked;
 use crate::client::engine::EngineReply;
@@ -41,9 +41,11 @@ impl RenderedContent {
         };
         let secrets: BTreeSet<_> = match &file.rendered {
             ContentSource::Value(want) => name(want).into_iter().collect(),
-            ContentSource::Template(_, meanings) => meanings
+            ContentSource::Template(_, origins) => origins
                 .iter()
-                .filter_map(|meaning| if let Meaning::Needed(want) = meaning { name(want) } else { None })
+                .filter_map(
+                    |meaning| if let PlaceholderOrigin::Needed(want) = meaning { name(want) } else { None },
+                )
                 .collect(),
         };
         Self { path: file.path.clone(), content, sensitive: file.sensitive, secrets: Vec::from_iter(secrets) }

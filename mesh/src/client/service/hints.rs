@@ -9,7 +9,7 @@ use quartermaster_mesh_proto::plan::Plan;
 use quartermaster_mesh_proto::registry::ValueSource;
 use quartermaster_mesh_proto::report::MissingValue;
 use quartermaster_mesh_proto::{Kind, key};
-use quartermaster_mesh_render::check::{provision_of, secret_of};
+use quartermaster_mesh_render::check::{find_provision_and_key, secret_of};
 
 use super::status::ModuleStatus;
 use crate::client::Node;
@@ -65,10 +65,10 @@ impl HintContext<'_> {
                 Some(format!("{key} in the bucket {}", self.registry.bucket(kind, "")?))
             }
             Kind::Bound => {
-                // `provision_of` needs `PROVISION:KEY`, but the name has no key if the whole entry is
+                // `find_provision_and_key` needs `PROVISION:KEY`, but the name has no key if the whole entry is
                 // missing.
                 let name = if name.contains(':') { name.to_owned() } else { format!("{name}:") };
-                let (entry, _) = provision_of(self.plan, &name).ok()?;
+                let (entry, _) = find_provision_and_key(self.plan, &name).ok()?;
                 let (provision, local) = (entry.provision.as_str(), entry.local.as_deref());
                 let key = key::bound_key(self.node, self.module, provision, local).ok()?;
                 Some(format!("{key} in the bucket {}", self.registry.bucket(kind, &entry.provider)?))

@@ -12,7 +12,7 @@ use quartermaster_common::durable;
 use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::signature::public_of;
+use quartermaster_mesh_proto::signature::public_key_of_seed;
 use zeroize::Zeroizing;
 
 use super::NodeError;
@@ -88,7 +88,7 @@ pub(crate) fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {
         Err(NodeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Err(NodeError::NoKey { path: path.display().to_string() })
         }
-        key => key.map(|key| public_of(&key)),
+        key => key.map(|key| public_key_of_seed(&key)),
     }
 }
 

@@ -8,7 +8,7 @@ use quartermaster_mesh_proto::health::{HealthCause, PlannedPrograms, Verdict, ch
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::report::Outcome;
-use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, ShortDigest};
 use quartermaster_mesh_proto::status_poll::{Cause, RecheckReply, StatusPollReply};
 use quartermaster_mesh_proto::version::ProgramVersion;
 use quartermaster_mesh_render::check::NeededValue;
@@ -18,13 +18,13 @@ use super::programs::planned_programs;
 use crate::client::{Node, NodeState};
 
 /// Leaves out the details of applied modules whose inputs are those that the sender has `declared`.
-pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<TextId>) -> StatusPollReply {
+pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<ShortDigest>) -> StatusPollReply {
     let state = node.state();
     let mut reply = without_values(node, &state, pins);
 
     for (module, answer) in &mut reply.modules {
         let digest = |name: String| {
-            let digest = TextId::of(state.config(module, &name).ok()?);
+            let digest = ShortDigest::of(state.config(module, &name).ok()?);
             Some((name, digest))
         };
         answer.values = state.config_names(module).into_iter().filter_map(digest).collect();
@@ -34,7 +34,7 @@ pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<Text
     reply
 }
 
-pub(super) fn recheck(node: &Node, pins: Vec<PublicNkey>, known: TextId) -> RecheckReply {
+pub(super) fn recheck(node: &Node, pins: Vec<PublicNkey>, known: ShortDigest) -> RecheckReply {
     RecheckReply { unchanged: without_values(node, &node.state(), pins).state == Some(known) }
 }
 
@@ -89,7 +89,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Stat
         starting: !node.statuses.knows_leftovers(),
         state: None,
     };
-    reply.state = Some(TextId::of(encode(&(&reply, state.mirror_changes))));
+    reply.state = Some(ShortDigest::of(encode(&(&reply, state.mirror_changes))));
     reply
 }
 
@@ -123,7 +123,10 @@ fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) 
 
     let wants = state.readers.get(module).into_iter().flat_map(|reader| &reader.wants);
     ModuleAnswer {
-        plan: state.assigned.get(module).map_or(TextId(0), |assigned| TextId::from(&assigned.digest)),
+        plan: state
+            .assigned
+            .get(module)
+            .map_or(ShortDigest(0), |assigned| ShortDigest::from(&assigned.digest)),
         values: BTreeMap::new(),
         secrets: wants.filter_map(secret_version).collect(),
         health,

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use quartermaster_mesh_proto::FieldError;
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use serde::Serialize;
 
 use super::store::CHUNK;
@@ -23,7 +23,7 @@ pub(crate) struct Part<T> {
     pub(super) settled: Option<bool>,
     pub(super) value: T,
     /// Computed on first use.
-    unreadable_plans: OnceLock<BTreeMap<TextId, FieldError>>,
+    unreadable_plans: OnceLock<BTreeMap<ShortDigest, FieldError>>,
 }
 
 impl<T> Deref for Part<T> {
@@ -53,7 +53,7 @@ impl<T> Part<T> {
 impl Part<ModuleRevisions> {
     /// The plans that another release has stored and this one can't read. Their rollout policies are unknown,
     /// and so is whether groups matter to them.
-    pub(crate) fn unreadable_plans(&self) -> &BTreeMap<TextId, FieldError> {
+    pub(crate) fn unreadable_plans(&self) -> &BTreeMap<ShortDigest, FieldError> {
         self.unreadable_plans.get_or_init(|| self.find_unreadable_plans())
     }
 

@@ -3,7 +3,7 @@
 //! A module has a target revision and, with a rollout, the base that machines come from. A new change can
 //! replace the target of a rollout that is under way.
 //!
-//! Each text is stored once, and named by a [`TextId`]. Assignments are signed in advance for every machine,
+//! Each text is stored once, and named by a [`ShortDigest`]. Assignments are signed in advance for every machine,
 //! so that `serve` can deliver them without the key.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
 use quartermaster_mesh_proto::revision::{AssignmentScope, BatchId, MAX_BATCHES};
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret, TextId};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, ShortDigest, StagedSecret};
 use quartermaster_mesh_proto::{FieldError, key};
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +31,9 @@ const KEEP_REMOVALS_MS: u64 = 90 * 86_400_000;
 const MAX_CHANGES: usize = 8;
 
 /// The declared texts, by setting and then by the group or machine that they are for.
-pub(crate) type Values = BTreeMap<String, BTreeMap<String, TextId>>;
+pub(crate) type Values = BTreeMap<String, BTreeMap<String, ShortDigest>>;
 /// The texts that a machine gets, by setting.
-pub(crate) type Inputs = BTreeMap<String, TextId>;
+pub(crate) type Inputs = BTreeMap<String, ShortDigest>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Revision {
@@ -47,7 +47,7 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    pub(crate) fn plan_of(&self, node: &str) -> Option<TextId> {
+    pub(crate) fn plan_of(&self, node: &str) -> Option<ShortDigest> {
         self.machines.get(node)?.get(PLAN).copied()
     }
 
@@ -58,13 +58,13 @@ impl Revision {
     }
 
     /// The plans that machines have, perhaps with repetitions.
-    pub(crate) fn assigned_plans(&self) -> impl Iterator<Item = &TextId> {
+    pub(crate) fn assigned_plans(&self) -> impl Iterator<Item = &ShortDigest> {
         self.distinct_inputs().filter_map(|inputs| inputs.get(PLAN))
     }
 
     /// Identifies the values, whichever machines there are.
-    pub(crate) fn id(&self) -> TextId {
-        TextId::of(serde_json::to_vec(&self.values).unwrap_or_default())
+    pub(crate) fn id(&self) -> ShortDigest {
+        ShortDigest::of(serde_json::to_vec(&self.values).unwrap_or_default())
     }
 }
 
@@ -88,7 +88,7 @@ pub(super) struct Signatures {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ModuleRevisions {
     /// Assignments and config values, as JSON.
-    texts: BTreeMap<TextId, String>,
+    texts: BTreeMap<ShortDigest, String>,
     pub target: Revision,
     /// What machines have before their turn in the last rollout, and get back if it fails.
     pub base: Option<Revision>,
@@ -124,8 +124,8 @@ pub(crate) struct ModuleRevisions {
 
 impl ModuleRevisions {
     /// Stores a text unless it is known, and returns its ID.
-    pub(crate) fn intern(&mut self, text: &str) -> TextId {
-        let id = TextId::of(text);
+    pub(crate) fn intern(&mut self, text: &str) -> ShortDigest {
+        let id = ShortDigest::of(text);
         self.texts.entry(id).or_insert_with(|| text.to_owned());
         id
     }
@@ -155,7 +155,7 @@ impl ModuleRevisions {
         self.changes.drain(..self.changes.len().saturating_sub(MAX_CHANGES));
     }
 
-    pub(crate) fn text(&self, id: TextId) -> &str {
+    pub(crate) fn text(&self, id: ShortDigest) -> &str {
         self.texts.get(&id).map_or("", String::as_str)
     }
 
@@ -202,7 +202,7 @@ impl ModuleRevisions {
     }
 
     /// The assignments of both revisions.
-    fn assignments(&self) -> BTreeSet<TextId> {
+    fn assignments(&self) -> BTreeSet<ShortDigest> {
         let used = self.revisions().flat_map(|revision| {
             let declared = revision.values.get(PLAN).into_iter().flat_map(BTreeMap::values);
             declared.chain(revision.assigned_plans())
@@ -211,11 +211,11 @@ impl ModuleRevisions {
     }
 
     /// The plans of both revisions. An assignment without a readable plan is left out.
-    pub(crate) fn plans(&self) -> BTreeMap<TextId, Plan> {
+    pub(crate) fn plans(&self) -> BTreeMap<ShortDigest, Plan> {
         self.assignments().into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
     }
 
-    pub(super) fn find_unreadable_plans(&self) -> BTreeMap<TextId, FieldError> {
+    pub(super) fn find_unreadable_plans(&self) -> BTreeMap<ShortDigest, FieldError> {
         self.assignments()
             .into_iter()
             .filter_map(|id| Some((id, try_read_plan(self.text(id)).err()?)))
@@ -233,7 +233,7 @@ impl ModuleRevisions {
     /// then that of the newer plan.
     pub(crate) fn policies<'a>(
         &self,
-        plans: &'a BTreeMap<TextId, Plan>,
+        plans: &'a BTreeMap<ShortDigest, Plan>,
     ) -> BTreeMap<&String, &'a RolloutPolicy> {
         let by_plan: BTreeMap<_, _> =
             plans.iter().filter_map(|(id, plan)| Some((*id, plan.contents.rollout_policy()?))).collect();
@@ -253,10 +253,11 @@ impl ModuleRevisions {
     pub(crate) fn machines_needing_turn(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
         let plans = self.plans();
         let base = self.revision(Side::Before);
-        let groups_in = |id: &TextId| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
+        let groups_in =
+            |id: &ShortDigest| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
         let groups: BTreeMap<_, _> = plans.keys().filter_map(groups_in).collect();
 
-        let gets_secret = |node: &str, id: TextId| {
+        let gets_secret = |node: &str, id: ShortDigest| {
             let groups = groups.get(&id).map_or(&[][..], Vec::as_slice);
             let mut machine_secrets = secrets.iter().filter(|secret| secret.is_for(node, groups));
             plans.get(&id).is_some_and(|plan| machine_secrets.any(|secret| secret.is_in(plan)))
@@ -272,7 +273,7 @@ impl ModuleRevisions {
             self.policies(&plans).into_keys().chain(linked).filter(is_changed).chain(newly_assigned);
 
         // The revisions only differ if a rollout has begun, which may follow the policy of a collector.
-        let has_items = |id: &TextId| plans.get(id).is_some_and(|plan| !plan.contents.items.is_empty());
+        let has_items = |id: &ShortDigest| plans.get(id).is_some_and(|plan| !plan.contents.items.is_empty());
         let contributors = self.target.machines.iter().filter(|(node, inputs)| {
             let Some((old, new)) = base.plan_of(node).zip(inputs.get(PLAN)) else { return false };
             (has_items(&old) || has_items(new)) && base.machines.get(*node) != Some(*inputs)
@@ -351,7 +352,7 @@ impl ModuleRevisions {
     }
 
     /// A machine's plan in the base and in the target.
-    fn plan_ids(&self, node: &str) -> [Option<TextId>; 2] {
+    fn plan_ids(&self, node: &str) -> [Option<ShortDigest>; 2] {
         [Side::Before, Side::Target].map(|side| self.revision(side).plan_of(node))
     }
 
@@ -378,7 +379,7 @@ impl ModuleRevisions {
     fn drop_unused_texts(&mut self) {
         let used =
             self.revisions().flat_map(|revision| revision.values.values().chain(revision.distinct_inputs()));
-        let used: BTreeSet<TextId> = used.flat_map(BTreeMap::values).copied().collect();
+        let used: BTreeSet<ShortDigest> = used.flat_map(BTreeMap::values).copied().collect();
         self.texts.retain(|id, _| used.contains(id));
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use quartermaster_kit::named_enum;
-use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
+use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, ShortDigest, StagedSecret};
 use serde::{Deserialize, Serialize};
 
 use super::{ModuleRevisions, Side};
@@ -75,7 +75,7 @@ pub(crate) struct ModuleRollout {
     /// rollout takes them back.
     pub discarded: Vec<StagedSecret>,
     /// Identifies the revision together with the secrets that `apply` was given.
-    pub fingerprint: Option<TextId>,
+    pub fingerprint: Option<ShortDigest>,
     /// The modules whose rollouts must end like this one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub linked: BTreeSet<String>,
@@ -114,7 +114,7 @@ pub(crate) struct ModuleRollouts {
     pub last: Option<ModuleRollout>,
     pub earlier: Vec<EarlierRollout>,
     /// The IDs of the revisions that were rolled back, and the fingerprints of their rollouts, newest first.
-    pub rejected: Vec<TextId>,
+    pub rejected: Vec<ShortDigest>,
     /// Set if a rollout of only secrets has followed that of a new revision: whether that one was rolled
     /// back. The module then still has its old and its new revision, and only an operator's key can drop the
     /// unused one from the signed declaration. So each reader drops it in memory.

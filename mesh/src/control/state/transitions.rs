@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::signature::restoring;
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use super::{ModuleRevisions, ModuleRollouts, PLAN, Side, Snapshot};
 use crate::signer::SigningNkey;
 
 /// Digests of paths.
-type Paths = BTreeSet<TextId>;
+type Paths = BTreeSet<ShortDigest>;
 
 /// The headers that go with the signatures of a machine's assignment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ struct ModuleView<'a> {
     new: &'a ModuleRevisions,
     side: Side,
     /// The paths of each plan, old and new.
-    plans: BTreeMap<TextId, Paths>,
+    plans: BTreeMap<ShortDigest, Paths>,
     /// All paths that it may have on any machine.
     all_paths: Paths,
     /// The modules to which its active rollout is linked.
@@ -68,7 +68,7 @@ impl<'a> ModuleView<'a> {
     fn new(name: &'a str, before: &'a Snapshot, new: &'a ModuleRevisions, rollouts: &ModuleRollouts) -> Self {
         let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).declared_side()));
         let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
-        let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
+        let plans = plans.map(|(id, plan)| (id, plan.paths().map(ShortDigest::of).collect())).collect();
         let linked = rollouts.active().map_or_default(|active| active.linked.clone());
         let was_active = before.rollouts(name).active().is_some();
         let side = rollouts.declared_side();

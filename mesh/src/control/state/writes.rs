@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 use super::deliver::Entries;
@@ -212,7 +212,7 @@ impl MachineEntries<'_> {
 
         for PendingWrite { setting, entry, .. } in writes {
             match &entry.value {
-                Some(value) => inputs.insert(setting.clone(), TextId::of(value)),
+                Some(value) => inputs.insert(setting.clone(), ShortDigest::of(value)),
                 None => inputs.remove(setting),
             };
         }
@@ -230,7 +230,7 @@ impl MachineEntries<'_> {
 impl ModuleRevisions {
     /// Returns `None` if the machine doesn't have the module.
     fn manifest(&self, side: Side, node: &str, rolls_back_secrets: bool) -> Option<Manifest> {
-        let plan = TextId::of(self.entry(side, node, PLAN)?);
+        let plan = ShortDigest::of(self.entry(side, node, PLAN)?);
         let revision = self.revision(side);
 
         let inputs = revision.machines.get(node)?;

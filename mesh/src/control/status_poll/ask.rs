@@ -16,7 +16,7 @@ use futures::{Stream, StreamExt as _};
 use quartermaster_mesh_proto::health::is_from_unsupported_client;
 use quartermaster_mesh_proto::key::{HEALTH, HEALTH_INBOX};
 use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::rollout::{HealthRequest, TextId};
+use quartermaster_mesh_proto::rollout::{HealthRequest, ShortDigest};
 use quartermaster_mesh_proto::status_poll::{RecheckReply, StatusPollReply};
 use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion, Release};
 use quartermaster_mesh_proto::{esc, unesc};
@@ -268,7 +268,7 @@ impl MachineReplies {
 }
 
 /// Only the reply of a single machine can be rechecked.
-fn state_of(replies: &[Option<StatusPollReply>]) -> Option<TextId> {
+fn state_of(replies: &[Option<StatusPollReply>]) -> Option<ShortDigest> {
     if let [Some(reply)] = replies { reply.state } else { None }
 }
 

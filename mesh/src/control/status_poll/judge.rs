@@ -11,7 +11,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::key::config_key;
 use quartermaster_mesh_proto::report::MAX_REASON;
 use quartermaster_mesh_proto::revision::MANIFEST;
-use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, ShortDigest};
 use quartermaster_mesh_proto::status_poll::{Cause, DENIED, StatusPollReply};
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
@@ -38,7 +38,7 @@ pub(super) struct ExpectedModule<'a> {
     /// The ID of an active rollout, and the machines that it still has to change.
     pub awaiting_turn: Option<(String, BTreeSet<String>)>,
     /// Config values that others have written directly into the bucket, by machine and name.
-    pub direct: BTreeMap<(String, String), TextId>,
+    pub direct: BTreeMap<(String, String), ShortDigest>,
 }
 
 /// A state that the machine is about to leave.
@@ -261,7 +261,7 @@ impl ExpectedModule<'_> {
             return Some(waiting);
         }
 
-        if answer.plan != TextId::of(self.assignment(node)) {
+        if answer.plan != ShortDigest::of(self.assignment(node)) {
             return Some(needs_entries(
                 Behind,
                 "the machine has a different version of the module than the declared one",

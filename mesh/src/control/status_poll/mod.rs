@@ -25,7 +25,7 @@ pub(crate) use module_losses::module_losses;
 use quartermaster_common::clock::now;
 use quartermaster_kit::named_enum;
 use quartermaster_mesh_proto::key::{MAX_KEY, MEMBERS, ROLLOUTS};
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, TextId};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, ShortDigest};
 use quartermaster_mesh_proto::status_poll::StatusPollReply;
 use serde::Serialize;
 pub(crate) use status::{MemberState, MeshStatus};
@@ -199,7 +199,8 @@ async fn expected_modules<'a>(
             let rows = read_module(mesh, name, &scope).await?;
             // Entries that were written from the declaration have a mark.
             let direct = rows.into_iter().filter(|(_, row)| row.mark.is_none());
-            module.direct = direct.filter_map(|(place, row)| Some((place, TextId::of(row.value?)))).collect();
+            module.direct =
+                direct.filter_map(|(place, row)| Some((place, ShortDigest::of(row.value?)))).collect();
         }
         modules.push(module);
     }

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_mesh_proto::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
+use quartermaster_mesh_proto::rollout::{
+    HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, ShortDigest,
+};
 use quartermaster_mesh_proto::status_poll::{StatusPollReply, inputs_id};
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
@@ -29,9 +31,9 @@ impl<'a> PolledDeclaration<'a> {
         &self,
         module: &str,
         node: &str,
-    ) -> Option<(TextId, impl Iterator<Item = (&'a String, &'a TextId)>)> {
+    ) -> Option<(ShortDigest, impl Iterator<Item = (&'a String, &'a ShortDigest)>)> {
         let (revisions, side) = *self.0.get(module)?;
-        let plan = TextId::of(revisions.entry(side, node, PLAN)?);
+        let plan = ShortDigest::of(revisions.entry(side, node, PLAN)?);
         let inputs = revisions.revision(side).machines.get(node)?;
         Some((plan, inputs.iter().filter(|(name, _)| *name != PLAN)))
     }
@@ -62,7 +64,7 @@ impl<'a> PolledDeclaration<'a> {
             let health = ModuleHealth::Applied(ProgramHealth::default());
             // If the machine confirms a module that it wasn't asked about, the digest stays 0 and matches no
             // plan.
-            let mut answer = ModuleAnswer { plan: TextId(0), values: BTreeMap::new(), secrets, health };
+            let mut answer = ModuleAnswer { plan: ShortDigest(0), values: BTreeMap::new(), secrets, health };
 
             if let Some((plan, values)) = self.inputs(&module, node) {
                 answer.plan = plan;

@@ -110,7 +110,7 @@ impl ServiceStates {
 
         let of_mesh = replica_problem(mesh, replicas).await?;
         let of_state = replica_problem(state, replicas).await?;
-        if let Some(problem) = mesh.too_old().map(ServiceProblem::new).or(of_mesh).or(of_state) {
+        if let Some(problem) = mesh.version_error().map(ServiceProblem::new).or(of_mesh).or(of_state) {
             problems.insert("replicas", problem);
         } else if replicas <= 1 {
             remarks.insert("replicas", "none: each stream is on one broker");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::status_poll::{DENIED, StatusPollReply};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -81,9 +81,8 @@ fn messages(node: &str, situation: &str) -> Vec<Option<Value>> {
         "failed removal" => (json!({"failed": "…"}), json!({"app": "removing"})),
         _ => (json!({"applied": {"units": {}}}), json!({})),
     };
-    let plan = TextId::of(assignment(node));
-    let mut app =
-        json!({"plan": plan, "values": {"port": TextId::of("80")}, "secrets": {SECRET: 7}, "health": health});
+    let plan = ShortDigest::of(assignment(node));
+    let mut app = json!({"plan": plan, "values": {"port": ShortDigest::of("80")}, "secrets": {SECRET: 7}, "health": health});
     match situation {
         "old plan" => app["plan"] = json!(1),
         "old value" | "before its turn" | "broken, missed the fix" => app["values"]["port"] = json!(1),

@@ -10,7 +10,7 @@ use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{
     Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written,
 };
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::{Engine, plan_changed_failure};
@@ -41,7 +41,7 @@ impl Engine {
         // `values` is the digest of the revision's values. If it is set, `is_rollback` is exact. Otherwise
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
         let is_plan_rolled_back = values.is_none() && plans.cause(&module) == ChangeCause::Rollback;
-        let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
+        let revision = RevisionId { plan: ShortDigest::from(&lookup.plan), values };
         let announced = AnnouncedRevision {
             revision,
             inputs: inputs.map(|inputs| RevisionId { values: Some(inputs), ..revision }),

@@ -1,6 +1,6 @@
 //! Owned files that leave their module.
 
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 use super::rollbacks::{PACKAGED, because, owning};
@@ -67,7 +67,7 @@ fn rollback_restores_only_what_it_takes_back() {
         let mut machine = owning(WriteMode::Owned);
         machine.declare("forge", Vec::new());
 
-        let undone = Some([TextId::of(machine.path(name))].into());
+        let undone = Some([ShortDigest::of(machine.path(name))].into());
         machine.arrive("forge", 2, Transition { undone, ..because(ChangeCause::Rollback) });
         machine.remove_undeclared();
         assert_eq!(machine.read("f"), content);

@@ -1,7 +1,7 @@
 //! Changes that are taken back, and paths that move between modules.
 
 use quartermaster_mesh_proto::engine_socket::RevisionId;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
 
 use super::*;
@@ -294,13 +294,17 @@ fn edit_during_validation_is_kept() {
 }
 
 impl Machine {
-    const WAITING: RevisionId = RevisionId { plan: TextId(1), values: Some(TextId(1)) };
+    const WAITING: RevisionId = RevisionId { plan: ShortDigest(1), values: Some(ShortDigest(1)) };
 
     /// The module waits, and then gets another revision.
     pub(super) fn wait_and_go_on(&mut self) {
         self.writer.begin_checkpoint("forge", Self::WAITING).unwrap();
         self.writer
-            .note_current_revision("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }, None)
+            .note_current_revision(
+                "forge",
+                RevisionId { values: Some(ShortDigest(2)), ..Self::WAITING },
+                None,
+            )
             .unwrap();
     }
 

@@ -13,9 +13,9 @@ use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::engine_socket::MAX_FILE;
 use quartermaster_mesh_proto::plan::{Plan, WriteMode};
 use quartermaster_mesh_proto::records::Served;
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::value::Json;
-use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, NeededValue};
+use quartermaster_mesh_render::check::{CheckError, ContentSource, NeededValue, PlaceholderOrigin};
 use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use quartermaster_mesh_render::managed::{self, FileClaims};
 use quartermaster_mesh_render::render::{
@@ -87,23 +87,26 @@ struct RenderAttempt<'a> {
 
 impl KnownValues<'_> {
     /// Identifies all that a template reads. Machines with the same key get the same text.
-    pub(super) fn key(&self, source: &ContentSource) -> Vec<Option<TextId>> {
-        let ContentSource::Template(_, meanings) = source else { return Vec::new() };
-        let id = |meaning: &Meaning| match meaning {
-            Meaning::Placement(kind, name) => {
-                Some(TextId::of(self.plan.placement.get(kind)?.get(name)?.get()))
+    pub(super) fn key(&self, source: &ContentSource) -> Vec<Option<ShortDigest>> {
+        let ContentSource::Template(_, origins) = source else { return Vec::new() };
+        let id = |meaning: &PlaceholderOrigin| match meaning {
+            PlaceholderOrigin::Placement(kind, name) => {
+                Some(ShortDigest::of(self.plan.placement.get(kind)?.get(name)?.get()))
             }
-            Meaning::Needed(NeededValue::Config(name)) => self.machine_module.inputs.get(name).copied(),
-            Meaning::Needed(NeededValue::Collection(name)) => {
-                Some(TextId::of(format!("{:?}", self.collections.get(name)?)))
+            PlaceholderOrigin::Needed(NeededValue::Config(name)) => {
+                self.machine_module.inputs.get(name).copied()
             }
-            Meaning::Needed(NeededValue::Consumers(name)) => {
-                Some(TextId::of(format!("{:?}", self.consumers.get(name)?)))
+            PlaceholderOrigin::Needed(NeededValue::Collection(name)) => {
+                Some(ShortDigest::of(format!("{:?}", self.collections.get(name)?)))
+            }
+            PlaceholderOrigin::Needed(NeededValue::Consumers(name)) => {
+                Some(ShortDigest::of(format!("{:?}", self.consumers.get(name)?)))
             }
             // These always get dummy values, which are the same on all machines.
-            Meaning::Needed(NeededValue::Vault(_) | NeededValue::Bound { .. }) | Meaning::Bound(..) => None,
+            PlaceholderOrigin::Needed(NeededValue::Vault(_) | NeededValue::Bound { .. })
+            | PlaceholderOrigin::Bound(..) => None,
         };
-        meanings.iter().map(id).collect()
+        origins.iter().map(id).collect()
     }
 
     pub(super) fn render(
@@ -136,8 +139,8 @@ impl KnownValues<'_> {
 
         match source {
             ContentSource::Value(needed) => attempt.add_secret(needed.clone(), &needed.name()),
-            ContentSource::Template(parsed, meanings) => {
-                for (placeholder, meaning) in parsed.template.placeholders().zip(meanings) {
+            ContentSource::Template(parsed, origins) => {
+                for (placeholder, meaning) in parsed.template.placeholders().zip(origins) {
                     attempt.add(self, placeholder, meaning);
                 }
 
@@ -145,9 +148,12 @@ impl KnownValues<'_> {
                 // another.
                 while let Some(found) = attempt.missing_in_branch(source)
                     && let Some((_, meaning)) =
-                        parsed.template.placeholders().zip(meanings).find(|(other, _)| *other == found)
+                        parsed.template.placeholders().zip(origins).find(|(other, _)| *other == found)
                     && !attempt.text.missing.contains(&(found.kind.clone(), found.name.clone()))
-                    && matches!(meaning, Meaning::Placement(..) | Meaning::Needed(NeededValue::Config(_)))
+                    && matches!(
+                        meaning,
+                        PlaceholderOrigin::Placement(..) | PlaceholderOrigin::Needed(NeededValue::Config(_))
+                    )
                 {
                     attempt.add(self, &Placeholder { is_optional: false, ..found.clone() }, meaning);
                 }
@@ -165,19 +171,19 @@ impl RenderAttempt<'_> {
     }
 
     /// Provides the value for a placeholder, or its dummy value.
-    fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &Meaning) {
+    fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &PlaceholderOrigin) {
         let name = format!("{}:{}", placeholder.kind, placeholder.name);
         let needed = match meaning {
-            Meaning::Placement(kind, key) => {
+            PlaceholderOrigin::Placement(kind, key) => {
                 let is_set = self.plan.placement.get(kind).is_some_and(|values| values.contains_key(key));
                 if !is_set && let Some(value) = self.note_missing(placeholder) {
                     self.plan.to_mut().placement.entry(*kind).or_default().insert(key.clone(), value);
                 }
                 return;
             }
-            Meaning::Bound(needed, key) => return self.add_bound(needed, key, name),
-            Meaning::Needed(needed) if self.found.contains_key(needed) => return,
-            Meaning::Needed(needed) => needed,
+            PlaceholderOrigin::Bound(needed, key) => return self.add_bound(needed, key, name),
+            PlaceholderOrigin::Needed(needed) if self.found.contains_key(needed) => return,
+            PlaceholderOrigin::Needed(needed) => needed,
         };
 
         let value = match needed {
@@ -251,7 +257,7 @@ impl RenderAttempt<'_> {
     /// be mistaken for those.
     fn token(&mut self, name: String) -> String {
         // The upper 39 bits of the ID make 13 octal digits.
-        let token = format!("{}{:013o}", self.prefix, TextId::of(&name).0 >> 25);
+        let token = format!("{}{:013o}", self.prefix, ShortDigest::of(&name).0 >> 25);
         self.text.dummy_values.insert(format!("<{name}>"));
         self.unknown.insert(name.clone());
         self.tokens.insert(name, token.clone());

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_common::suggest::{hint, misspells};
+use quartermaster_common::suggest::{find_misspelled, hint};
 
 use crate::control::state::{ALL, DeclaredState, ModuleSetting, PLAN};
 
@@ -26,7 +26,7 @@ impl<'a> NumberedNames<'a> {
     }
 
     fn likely_meant(&self, name: &str) -> Option<&'a str> {
-        misspells(name, self.0.get(&number_in(name))?.iter().copied().take(MAX_COMPARED))
+        find_misspelled(name, self.0.get(&number_in(name))?.iter().copied().take(MAX_COMPARED))
     }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn machine_name_warnings(
     let listed: BTreeSet<&String> = small_groups.flat_map(|group| &group.machines).collect();
 
     let warning_for = |node: &String| {
-        let suggestion = || hint(misspells(node, all.union(joined).map(String::as_str)));
+        let suggestion = || hint(find_misspelled(node, all.union(joined).map(String::as_str)));
         if let Some(module) = unassigned_module(declared, node) {
             let similar =
                 if joined.contains(node) || grouped.contains(node) { String::new() } else { suggestion() };

@@ -11,10 +11,10 @@ use std::time::Duration;
 use quartermaster_mesh_proto::plan::{
     Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan,
 };
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::archive::{self, Templates};
-use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning};
+use quartermaster_mesh_render::check::{self, CheckError, ContentSource, PlaceholderOrigin};
 use quartermaster_mesh_render::render::Consumers;
 
 use super::computed::Computations;
@@ -44,7 +44,7 @@ pub(super) struct CachedSource {
     /// Which values the template computes with, rather than only prints.
     computed: Computations,
     /// By the IDs of the values that the template reads.
-    results: RefCell<BTreeMap<Vec<Option<TextId>>, Rc<PreviewText>>>,
+    results: RefCell<BTreeMap<Vec<Option<ShortDigest>>, Rc<PreviewText>>>,
 }
 
 /// A plan with its templates.
@@ -59,8 +59,8 @@ pub(super) enum LoadedModule {
 #[derive(Default)]
 pub(super) struct Plans {
     /// `None` for an assignment without a plan.
-    plans: BTreeMap<TextId, Option<Plan>>,
-    loaded: BTreeMap<TextId, Rc<LoadedModule>>,
+    plans: BTreeMap<ShortDigest, Option<Plan>>,
+    loaded: BTreeMap<ShortDigest, Rc<LoadedModule>>,
 }
 
 impl CachedSource {
@@ -69,8 +69,8 @@ impl CachedSource {
     }
 
     pub(crate) fn reads_machine(&self) -> bool {
-        let ContentSource::Template(_, meanings) = &self.source else { return false };
-        meanings.iter().any(|meaning| matches!(meaning, Meaning::Placement(Kind::Machine, _)))
+        let ContentSource::Template(_, origins) = &self.source else { return false };
+        origins.iter().any(|meaning| matches!(meaning, PlaceholderOrigin::Placement(Kind::Machine, _)))
     }
 
     pub(super) fn render(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
@@ -80,7 +80,7 @@ impl CachedSource {
 }
 
 impl Plans {
-    pub(super) fn read<'a>(all: impl Iterator<Item = (TextId, &'a str)>) -> Self {
+    pub(super) fn read<'a>(all: impl Iterator<Item = (ShortDigest, &'a str)>) -> Self {
         let mut found = Self::default();
         for (id, text) in all {
             found.plans.entry(id).or_insert_with(|| read_plan(text));
@@ -97,7 +97,7 @@ impl Plans {
     }
 
     /// Loads the templates of these plans, each with the name of its module.
-    pub(super) async fn load(&mut self, wanted: BTreeMap<TextId, &str>, archives: Archives<'_>) {
+    pub(super) async fn load(&mut self, wanted: BTreeMap<ShortDigest, &str>, archives: Archives<'_>) {
         let mut distinct: Vec<(&str, &Plan, Rc<LoadedModule>)> = Vec::new();
 
         for (id, module) in wanted {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Snapshot};
 use crate::operator::ModuleChange;
@@ -20,7 +20,7 @@ pub(super) struct MachineModule<'a> {
     pub node: &'a str,
     pub module: &'a str,
     /// The ID of the description of the module's files. A machine with values but no plan lacks the module.
-    pub plan: TextId,
+    pub plan: ShortDigest,
     /// The IDs of the machine's plan and values, by name.
     pub inputs: &'a Inputs,
     /// Has the text for each ID.
@@ -61,7 +61,7 @@ impl<'a> MeshView<'a> {
     }
 
     /// The plans that machines have, with their texts. Some may be repeated.
-    pub(super) fn plans(&self) -> impl Iterator<Item = (TextId, &'a str)> {
+    pub(super) fn plans(&self) -> impl Iterator<Item = (ShortDigest, &'a str)> {
         self.0
             .values()
             .flat_map(|(texts, revision)| revision.assigned_plans().map(|id| (*id, texts.text(*id))))

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::restore::ModuleHistory;
 use quartermaster_mesh_proto::revision::{
     BatchId, BatchRequest, ListedModule, group_of, module_of, split_target,
 };
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::AdminReply;
 use super::editor::ModuleEditor;
@@ -169,8 +169,8 @@ impl Vault {
     }
 
     /// A module that awaits its history gets an ID that no history has, so that `serve` sends the present one.
-    fn history_id(&self, module: &str, history: &ModuleHistory) -> TextId {
-        if self.modules_awaiting_history.contains(module) { TextId(0) } else { history.id() }
+    fn history_id(&self, module: &str, history: &ModuleHistory) -> ShortDigest {
+        if self.modules_awaiting_history.contains(module) { ShortDigest(0) } else { history.id() }
     }
 }
 

@@ -13,7 +13,7 @@ use async_nats::HeaderMap;
 use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -40,14 +40,14 @@ pub(super) enum VaultRole {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lease {
     /// Identifies the machine and the path of the store, which only one process can open.
-    store: TextId,
+    store: ShortDigest,
     /// A random number that identifies the process.
     run: u64,
     /// Identifies the secrets in that store.
-    secrets: TextId,
+    secrets: ShortDigest,
     /// Identifies the secrets of a stopped vault that this one has replaced although its own differ. That
     /// vault may take the lease back until this one's secrets change.
-    displaced: Option<TextId>,
+    displaced: Option<ShortDigest>,
 }
 
 impl Lease {
@@ -57,8 +57,8 @@ impl Lease {
         let system = rustix::system::uname();
 
         let store =
-            TextId::of(format!("{machine} {} {}", system.nodename().to_string_lossy(), path.display()));
-        Self { store, run: rand::random(), secrets: TextId(0), displaced: None }
+            ShortDigest::of(format!("{machine} {} {}", system.nodename().to_string_lossy(), path.display()));
+        Self { store, run: rand::random(), secrets: ShortDigest(0), displaced: None }
     }
 }
 
@@ -167,9 +167,9 @@ async fn write_lease(
 }
 
 /// Whether an ID in a lease is that of this vault's secrets. Up to version 0.2, it is a hash of their list.
-async fn matches_own_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
+async fn matches_own_secrets(service: &Arc<VaultService>, id: ShortDigest) -> bool {
     let compared = service.on_vault(move |vault| {
-        Ok(id == vault.store.secrets().id() || id == TextId::of(format!("{:?}", vault.list())))
+        Ok(id == vault.store.secrets().id() || id == ShortDigest::of(format!("{:?}", vault.list())))
     });
     compared.await.or_log("compare the secrets").unwrap_or_default()
 }

@@ -21,7 +21,7 @@ use quartermaster_mesh_proto::join::{MeshMember, purpose};
 use quartermaster_mesh_proto::key::VAULT_SERVICE;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, ShortDigest, SignedText, VaultStatus};
 use quartermaster_mesh_proto::version::ProgramVersion;
 
 use super::operations::VaultService;
@@ -66,7 +66,7 @@ struct Responder<'a> {
     /// later.
     key: BoxKey,
     /// The times and digests of the recent requests of operators.
-    recent: Mutex<BTreeSet<(i64, TextId)>>,
+    recent: Mutex<BTreeSet<(i64, ShortDigest)>>,
 }
 
 /// Answers requests. Those that fail get no reply and are sent again.
@@ -269,7 +269,7 @@ impl Responder<'_> {
 
         let mut recent = self.recent.lock();
         recent.retain(|(at, _)| at.abs_diff(now) <= MAX_SKEW_SECONDS);
-        let is_new = recent.insert((at, TextId::of(&sealed)));
+        let is_new = recent.insert((at, ShortDigest::of(&sealed)));
         if !is_new {
             return Err("the request was replayed".to_owned());
         }

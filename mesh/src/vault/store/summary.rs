@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 
 use super::{RowState, Rows};
@@ -61,11 +61,11 @@ impl SecretSummary {
 
         if let Some(old) = old.filter(|old| old.exists) {
             self.count -= 1;
-            self.digest ^= TextId::of(old.encode(name)).0;
+            self.digest ^= ShortDigest::of(old.encode(name)).0;
         }
         if new.exists {
             self.count += 1;
-            self.digest ^= TextId::of(new.encode(name)).0;
+            self.digest ^= ShortDigest::of(new.encode(name)).0;
         }
 
         if let SecretName::Provision(binding) | SecretName::Pair(binding) = secret {
@@ -80,8 +80,8 @@ impl SecretSummary {
 
     /// Identifies the secrets, so that a standby vault can tell whether it has those of the active one.
     /// Stores with the same names and versions have the same ID, whatever their keys.
-    pub(crate) const fn id(&self) -> TextId {
-        TextId(self.digest)
+    pub(crate) const fn id(&self) -> ShortDigest {
+        ShortDigest(self.digest)
     }
 
     pub(crate) fn credentials_of(&self, node: &str) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
 use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
-use quartermaster_mesh::operator::{OwnBroker, Site};
+use quartermaster_mesh::operator::{OwnBrokerSite, Site};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::require;
 use serde_json::Value;
@@ -81,8 +81,8 @@ impl Fleet {
         serde_json::from_str(&self.run("rollout status app --json").await).unwrap()
     }
 
-    pub fn broker(&self) -> OwnBroker {
-        OwnBroker::open(&Site::open(&self.mesh.dir.join("mesh")).unwrap()).unwrap().unwrap()
+    pub fn broker(&self) -> OwnBrokerSite {
+        OwnBrokerSite::open(&Site::open(&self.mesh.dir.join("mesh")).unwrap()).unwrap().unwrap()
     }
 
     /// Connects with the credentials of the client that has joined in this folder.

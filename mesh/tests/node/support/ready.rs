@@ -1,7 +1,7 @@
 //! Waits until a team's programs are ready. It takes no command from its caller, so a test can't repeat a
 //! change until it succeeds: the test waits here, and then runs its command once.
 
-use quartermaster_mesh::operator::{OwnBroker, Site};
+use quartermaster_mesh::operator::{OwnBrokerSite, Site};
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use tokio::net::TcpStream;
 
@@ -22,13 +22,13 @@ pub enum Ready {
 }
 
 /// Asks the vault as `serve` does. Returns `None` if there is no answer.
-pub async fn ask_vault(broker: &OwnBroker, request: ServiceRequest) -> Option<ServiceReply> {
+pub async fn ask_vault(broker: &OwnBrokerSite, request: ServiceRequest) -> Option<ServiceReply> {
     let connections = broker.service().connect(false).await.ok()?;
     connections.ask_vault(request).await.ok()
 }
 
 /// Says why the vault of this mesh is not ready.
-pub async fn vault_problem(broker: &OwnBroker) -> Option<String> {
+pub async fn vault_problem(broker: &OwnBrokerSite) -> Option<String> {
     match ask_vault(broker, ServiceRequest::Status).await {
         Some(ServiceReply::Status(status)) => status.problem,
         other => Some(format!("its answer is {other:?}")),
@@ -40,8 +40,8 @@ impl Team {
         Fleet::until((ready, None), async || (ready, Box::pin(self.problem(ready)).await)).await;
     }
 
-    pub fn broker(&self) -> OwnBroker {
-        OwnBroker::open(&Site::open(&self.at("mesh")).unwrap()).unwrap().unwrap()
+    pub fn broker(&self) -> OwnBrokerSite {
+        OwnBrokerSite::open(&Site::open(&self.at("mesh")).unwrap()).unwrap().unwrap()
     }
 
     async fn problem(&self, ready: Ready) -> Option<String> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quartermaster_common::child::{Launch, Orphans};
 use quartermaster_common::cli::out::{Out, say};
-use quartermaster_common::cli::{fitted, table};
+use quartermaster_common::cli::{fit_to_terminal, table};
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::file::{DATA_FILE, read_text};
@@ -275,7 +275,7 @@ impl CheckReport {
         let skipped = self.count(|outcome| matches!(outcome, CaseOutcome::Skipped(_)));
         let good = self.count(|outcome| *outcome == CaseOutcome::Good);
 
-        let table = fitted(table, usize::MAX);
+        let table = fit_to_terminal(table, usize::MAX);
         let who = self.provider.as_deref().unwrap_or("not a provider");
         format!(
             "{} ({who})\n{table}\n{good} good, {odd} odd, {bad} bad ({stops} would break Orchard), {skipped} not tried\n",

@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use quartermaster_actors::broker::{
-    BrokerClient, BucketFault, BucketFound, BucketSpec, BucketValue, ClientFuture, CreateFailure, Headers,
-    Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, ValueWatch,
+    BrokerClient, BucketFault, BucketProperties, BucketSpec, BucketValue, ClientFuture, CreateFailure,
+    Headers, Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, ValueWatch,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -198,7 +198,7 @@ impl BrokerClient for ModelSession {
         &'a self,
         spec: &'a BucketSpec,
         replicas: usize,
-    ) -> BoxFuture<'a, Result<BucketFound, CreateFailure<BucketFault>>> {
+    ) -> BoxFuture<'a, Result<BucketProperties, CreateFailure<BucketFault>>> {
         Box::pin(async move {
             let failed =
                 |why, refuses_replicas| CreateFailure { error: BucketFault::Asking(why), refuses_replicas };
@@ -215,7 +215,11 @@ impl BrokerClient for ModelSession {
             }
 
             let config: StreamConfig = serde_json::from_value(info["config"].take()).unwrap();
-            Ok(BucketFound { ttl: Duration::from_nanos(config.max_age), replicas: config.num_replicas, made })
+            Ok(BucketProperties {
+                ttl: Duration::from_nanos(config.max_age),
+                replicas: config.num_replicas,
+                made,
+            })
         })
     }
 

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::client::service::machine_key;
-use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
+use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, set_config, write_registry};
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
@@ -75,7 +75,7 @@ impl BenchMesh {
         // Create the buckets with one replica, and then the registry with its default entries.
         prepare(&controller, 1).await?;
         let signer = keys.signer()?;
-        register(&controller, &signer, None, true).await?;
+        write_registry(&controller, &signer, None, true).await?;
 
         write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
         programs.start_vault(&mesh).await?;

@@ -248,7 +248,9 @@ impl DemoResults {
         for check in &self.checks {
             checks.add_row([check.what, if check.seen { "seen" } else { "NOT SEEN" }, &check.note]);
         }
-        [files, checks].map(|table| quartermaster_common::cli::fitted(table, usize::MAX)).join("\n\n")
+        [files, checks]
+            .map(|table| quartermaster_common::cli::fit_to_terminal(table, usize::MAX))
+            .join("\n\n")
     }
 }
 

@@ -77,7 +77,8 @@ impl ReplyChecker<'_> {
 
         // If the reply has a private key, the server's request isn't used.
         let csr = self.server.csr.filter(|_| reply.key.is_none()).map(|csr| csr.csr.as_str());
-        let found = judge_certificate(&reply.certificate, &reply.ca, csr, self.server.identity.as_str(), now);
+        let found =
+            certificate_problems(&reply.certificate, &reply.ca, csr, self.server.identity.as_str(), now);
         let is_usable = found.errors.is_empty();
         self.problems.errors.extend(found.errors);
         self.problems.warnings.extend(found.warnings);
@@ -90,7 +91,7 @@ impl ReplyChecker<'_> {
         }
 
         let any_chains_to = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
-            certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
+            certificates.iter().any(|one| certificate::chains_to_root(std::slice::from_ref(one), roots, now))
         };
         // Either side may have an intermediate CA where the other has its root.
         if !any_chains_to(&sent_cas, &trusted_cas) && !any_chains_to(&trusted_cas, &sent_cas) {
@@ -110,7 +111,7 @@ impl ReplyChecker<'_> {
 
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
-        if certificate::leads_to(&[chain.as_slice(), &sent_cas].concat(), &trusted_cas, now) {
+        if certificate::chains_to_root(&[chain.as_slice(), &sent_cas].concat(), &trusted_cas, now) {
             self.refuse_on_own_brokers(
                 "the intermediate certificate must follow the server's certificate in `certificate`, \
                 or the broker refuses the connection"
@@ -122,7 +123,7 @@ impl ReplyChecker<'_> {
             self.refuse_on_own_brokers(format!(
                 "even a broker that trusts `ca` refuses `certificate`: {refusal}"
             ));
-        } else if certificate::leads_to(&chain, &sent_cas, now) {
+        } else if certificate::chains_to_root(&chain, &sent_cas, now) {
             self.warn(
                 "`certificate` was not issued by the CA in choria.cfg: make sure that the broker also trusts the \
                  issuing CA"
@@ -138,7 +139,7 @@ impl ReplyChecker<'_> {
 
 /// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are
 /// PEM.
-pub fn judge_certificate(
+pub fn certificate_problems(
     certificate: &str,
     ca: &str,
     csr: Option<&str>,
@@ -173,7 +174,7 @@ pub fn judge_certificate(
         errors.push(
             "`ca` does not contain a PEM certificate, so the server cannot verify its broker".to_owned(),
         );
-    } else if errors.is_empty() && !certificate::leads_to(&chain, &authorities, now) {
+    } else if errors.is_empty() && !certificate::chains_to_root(&chain, &authorities, now) {
         warnings.push("`certificate` was not signed by any certificate in `ca`".to_owned());
     }
 

@@ -26,7 +26,7 @@ fn judge(reply: &Value, trust: &NetworkTrust, certain: ServerCertainties, now: i
     };
     let network = ServerNetwork { trust: trust.clone(), lists_brokers: true, collectives: Vec::new() };
 
-    judge_reply_given(&decode(reply), &server, &network, certain, now)
+    check_reply_with_certainties(&decode(reply), &server, &network, certain, now)
 }
 
 fn with_token(organisation: &str, issuer: [u8; 32]) -> Value {

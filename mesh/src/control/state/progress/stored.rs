@@ -9,7 +9,7 @@ use std::io;
 use quartermaster_mesh_proto::accounts::kv_stream;
 use quartermaster_mesh_proto::esc;
 use quartermaster_mesh_proto::key::{ROLLOUTS, kv_subject};
-use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::layers::{Layer, ProgressRecord};
 use super::{Progress, ProgressUpdate, StoredProgress};
@@ -24,11 +24,11 @@ use crate::format::PROGRESS_KEYS;
 use crate::logged::OrLog as _;
 
 fn record_file(module: &str) -> String {
-    format!("{PROGRESS}/{:016x}", TextId::of(module).0)
+    format!("{PROGRESS}/{:016x}", ShortDigest::of(module).0)
 }
 
 fn layer_directory(module: &str) -> String {
-    format!("layers/{:016x}", TextId::of(module).0)
+    format!("layers/{:016x}", ShortDigest::of(module).0)
 }
 
 fn record_key(module: &str) -> String {
