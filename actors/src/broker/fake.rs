@@ -311,7 +311,7 @@ pub(crate) fn plain_attempt(address: ServerAddress) -> Attempt {
         require_tls: false,
         name: "test".to_owned(),
         inbox_prefix: "_INBOX".to_owned(),
-        timeout: timeout,
+        timeout,
         ping_interval: timeout,
         credentials: Arc::new(FakeCredentials::new("choria=test")),
     }

@@ -369,7 +369,7 @@ impl LinkInstance {
             // Too many replies to this request have arrived, so further ones are only counted.
             ReplyOutcome::Excess => self.update_counters(|counters| counters.rejected += 1),
             ReplyOutcome::Repeated | ReplyOutcome::Late => {
-                self.update_counters(|counters| counters.late += 1)
+                self.update_counters(|counters| counters.late += 1);
             }
         }
     }

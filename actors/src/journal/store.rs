@@ -255,13 +255,13 @@ impl JournalFile {
                         }
                     }
                     RowChange::Server { host, text } => {
-                        insert_or_remove(&mut roster, &host.as_str(), text.as_deref())?
+                        insert_or_remove(&mut roster, &host.as_str(), text.as_deref())?;
                     }
                     RowChange::Attempt { attempt_id, host, text } => {
                         attempts.insert(attempt_id, (host.as_str(), text.as_str()))?;
                     }
                     RowChange::DropAttempt { attempt_id } => {
-                        insert_or_remove(&mut attempts, attempt_id, None)?
+                        insert_or_remove(&mut attempts, attempt_id, None)?;
                     }
                     RowChange::Material { host, sealed } => {
                         insert_or_remove(&mut materials, &host.as_str(), sealed.as_deref())?;
@@ -275,10 +275,10 @@ impl JournalFile {
                         }
                     }
                     RowChange::Value { key, text } => {
-                        insert_or_remove(&mut values, &key.as_str(), text.as_deref())?
+                        insert_or_remove(&mut values, &key.as_str(), text.as_deref())?;
                     }
                     RowChange::Facts { host, sealed } => {
-                        insert_or_remove(&mut facts, &host.as_str(), sealed.as_deref())?
+                        insert_or_remove(&mut facts, &host.as_str(), sealed.as_deref())?;
                     }
                     RowChange::Pause(text) => insert_or_remove(&mut pauses, &(), text.as_deref())?,
                     RowChange::Unreadable { table, key, text } => {

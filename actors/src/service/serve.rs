@@ -180,7 +180,7 @@ impl RequestServer {
                     respond(session.as_ref(), request.reply, EndpointReply::Answer(response)).await;
                 }
                 Target::Endpoint(endpoint_index) => {
-                    self.start_request(endpoint_index, request, session).await
+                    self.start_request(endpoint_index, request, session).await;
                 }
             }
         }

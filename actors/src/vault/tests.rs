@@ -72,9 +72,9 @@ fn errors_of_every_file_and_request_show_no_secret() {
         std::fs::write(&path, text).unwrap();
         no_canary_in_error(&parse_key("seed")(text, &path).unwrap_err());
         no_canary_in_error(&parse_token("token")(text, &path).err().unwrap());
-        no_canary_in_error(&tls::chain("CA", &path).unwrap_err());
+        no_canary_in_error(&tls::read_chain("CA", &path).unwrap_err());
         if !text.contains("PRIVATE") {
-            no_canary_in_error(&tls::private_key(&path).unwrap_err());
+            no_canary_in_error(&tls::read_private_key(&path).unwrap_err());
         }
         let mut settings = VaultSettings::new("x");
         settings.security =

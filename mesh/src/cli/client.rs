@@ -380,7 +380,7 @@ mod tests {
         check(&["applied"], Some("x"), false);
         check(&["applied", "unplanned"], None, true);
         assert_eq!(
-            unknown("B", &status(&["applied", "applied"])),
+            unknown_module_message("B", &status(&["applied", "applied"])),
             "web1 has no module `B`; did you mean `b`?"
         );
     }

@@ -416,7 +416,7 @@ async fn follow(
     out: &mut Out,
 ) -> Result<(Exit, RolloutView), MeshError> {
     let watch = following != Following::No;
-    let mut last = String::new();
+    let mut last_text = String::new();
     let mut stalled_since = None;
 
     loop {

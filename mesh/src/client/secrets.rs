@@ -231,7 +231,7 @@ impl Secrets {
                 }
                 SecretEffect::Lost(name) => tracing::warn!(%name, "{OUTDATED}"),
                 SecretEffect::Use(name, version) => {
-                    self.seen_versions.note_secret_version(&name.to_string(), version)
+                    self.seen_versions.note_secret_version(&name.to_string(), version);
                 }
             }
         }

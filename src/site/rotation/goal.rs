@@ -22,7 +22,7 @@ use crate::site::{Site, SiteError};
 #[derive(Default)]
 pub(crate) struct PhaseGoal {
     /// The key that the network moves to: the new one, or in a rollback the old one.
-    pub side: KeySide,
+    pub key_side: KeySide,
     /// Instances that have left the site. The goal doesn't hold for them, unless they still answer.
     pub removed_instances: BTreeSet<String>,
     /// The key that must sign the credentials of servers.
@@ -54,9 +54,9 @@ pub(crate) struct PhaseGoal {
 
 impl Rotation {
     pub(crate) fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
-        let side = self.target();
+        let key_side = self.target();
         let mut goal = PhaseGoal {
-            side,
+            key_side,
             removed_instances: site.history.removed_instances.clone(),
             servers_must_answer: self.phase >= Phase::Switch,
             ..PhaseGoal::default()
@@ -82,8 +82,8 @@ impl Rotation {
             KeyKind::Ca => {
                 // In a network with tokens, the CA only certifies brokers, so nothing changes for servers.
                 let uses_certificates = !site.description.uses_tokens();
-                goal.root = Some(material::root(site, side)?);
-                goal.replaced_root = Some(material::root(site, side.other())?);
+                goal.root = Some(material::root(site, key_side)?);
+                goal.replaced_root = Some(material::root(site, key_side.other())?);
                 goal.brokers_must_accept_root = uses_certificates;
                 goal.brokers_must_present_root = self.phase >= Phase::Switch;
 

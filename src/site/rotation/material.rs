@@ -16,13 +16,13 @@ use crate::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms
 use crate::site::verify::require_accepted;
 use crate::site::{CredentialKind, Files, Site, SiteError, read_offline_file};
 
-fn saved_copy_name(side: KeySide, name: &str) -> String {
-    format!(".site/rotation-{side}-{name}")
+fn saved_copy_name(key_side: KeySide, name: &str) -> String {
+    format!(".site/rotation-{key_side}-{name}")
 }
 
 /// The key of a root never leaves `offline/`, the directory that the operator keeps off this machine.
-fn root_key_file(side: KeySide) -> String {
-    format!("offline/ca-{side}.key")
+fn root_key_file(key_side: KeySide) -> String {
+    format!("offline/ca-{key_side}.key")
 }
 
 /// The signing key, and its token or certificate.
@@ -37,8 +37,8 @@ fn stage_copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> 
 }
 
 /// The root certificate of this side, in PEM.
-pub(super) fn root(site: &Site, side: KeySide) -> Result<String, SiteError> {
-    Ok(site.files.read(&saved_copy_name(side, "ca.pem"))?.to_string())
+pub(super) fn root(site: &Site, key_side: KeySide) -> Result<String, SiteError> {
+    Ok(site.files.read(&saved_copy_name(key_side, "ca.pem"))?.to_string())
 }
 
 /// The second token that the instances accept in this phase.
@@ -168,58 +168,58 @@ pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
 
 /// Stages the files of the rotation's phase.
 pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), SiteError> {
-    let side = rotation.target();
+    let key_side = rotation.target();
     match rotation.kind {
-        KeyKind::Signer => install_signer(site, side)?,
-        KeyKind::Token => site.shared.token = site.files.read(&saved_copy_name(side, "token"))?,
+        KeyKind::Signer => install_signer(site, key_side)?,
+        KeyKind::Token => site.shared.token = site.files.read(&saved_copy_name(key_side, "token"))?,
         KeyKind::Ca => {
             require_no_other_ca(site)?;
             // Nothing may move to a root whose key is lost.
-            root_key(site, side)?;
+            root_key(site, key_side)?;
             install_roots(site, rotation)?;
 
             if rotation.phase >= Phase::Reissue && site.description.certificates {
-                install_signer(site, side)?;
+                install_signer(site, key_side)?;
             }
             // The site's own certificates are replaced only once.
-            if rotation.phase >= Phase::Switch && rotation.own_certificates != side {
-                install_authority(site, side)?;
+            if rotation.phase >= Phase::Switch && rotation.own_certificates != key_side {
+                install_authority(site, key_side)?;
                 discard_certificates(site);
-                rotation.own_certificates = side;
+                rotation.own_certificates = key_side;
             }
         }
     }
     Ok(())
 }
 
-fn install_signer(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
+fn install_signer(site: &mut Site, key_side: KeySide) -> Result<(), SiteError> {
     let [key, credential] = signer_files(site);
 
     // If the key is in place, its credential stays too: `init --renew` may have extended that meanwhile.
     let installed = site.files.get(&format!("provisioner/{key}"))?;
-    let wanted = site.files.read(&saved_copy_name(side, key))?;
+    let wanted = site.files.read(&saved_copy_name(key_side, key))?;
     if installed == Some(wanted) {
         return Ok(());
     }
 
     for name in [key, credential] {
-        stage_copy(site, &saved_copy_name(side, name), format!("provisioner/{name}"))?;
+        stage_copy(site, &saved_copy_name(key_side, name), format!("provisioner/{name}"))?;
     }
     Ok(())
 }
 
 /// Adds the target's root to the trusted ones, and in the last phase removes the other. Further roots stay.
 fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
-    let side = rotation.target();
+    let key_side = rotation.target();
     let mut roots = blocks(site.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
 
-    for wanted in blocks(&root(site, side)?, CERTIFICATE) {
+    for wanted in blocks(&root(site, key_side)?, CERTIFICATE) {
         if !roots.contains(&wanted) {
             roots.push(wanted);
         }
     }
     if rotation.phase == Phase::Retire {
-        let retired = blocks(&root(site, side.other())?, CERTIFICATE);
+        let retired = blocks(&root(site, key_side.other())?, CERTIFICATE);
         roots.retain(|root| !retired.contains(root));
     }
 
@@ -229,9 +229,9 @@ fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> 
 
 /// Finds the private key of this side's root. A copy of offline/ from before the rotation still has the old
 /// key as ca.key, so that file is tried too.
-fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> {
-    let root = root(site, side)?;
-    let file = root_key_file(side);
+fn root_key(site: &Site, key_side: KeySide) -> Result<Zeroizing<String>, SiteError> {
+    let root = root(site, key_side)?;
+    let file = root_key_file(key_side);
 
     for name in [file.as_str(), "offline/ca.key"] {
         if let Some(key) = site.files.get(name)?
@@ -241,18 +241,21 @@ fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> 
         }
     }
 
-    let advice =
-        if side == KeySide::New { ". If the key is lost, run `quartermaster rotate rollback`" } else { "" };
+    let advice = if key_side == KeySide::New {
+        ". If the key is lost, run `quartermaster rotate rollback`"
+    } else {
+        ""
+    };
     Err(SiteError::Refused(format!(
-        "the private key of the {side} root CA is missing: copy {file} back into \
+        "the private key of the {key_side} root CA is missing: copy {file} back into \
          the site directory{advice}"
     )))
 }
 
 /// Makes this root the one that signs the site's own certificates.
-fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
-    let key = root_key(site, side)?;
-    let root = root(site, side)?;
+fn install_authority(site: &mut Site, key_side: KeySide) -> Result<(), SiteError> {
+    let key = root_key(site, key_side)?;
+    let root = root(site, key_side)?;
 
     site.files.put_public("offline/ca.pem", root);
     site.files.put_secret("offline/ca.key", key);

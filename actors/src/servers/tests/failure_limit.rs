@@ -300,7 +300,7 @@ fn has_failed_after(events: &[RecordEvent]) -> bool {
 
 #[test]
 fn failure_begins_and_ends_with_the_server_itself() {
-    use RecordEvent::{Answered, CheckTimedOut, Configured, Expired, Retired, Silent};
+    use RecordEvent::{Answered, CheckTimedOut, Configured, Expired, Retired, WentAbsent};
 
     let renewal = ServerProvisioning { is_renewal: true, ..ServerProvisioning::default() };
     let reprovisioned = || RecordEvent::Reprovisioning(renewal.clone());
@@ -355,7 +355,7 @@ fn failure_begins_and_ends_with_the_server_itself() {
             false,
         ),
         (vec![reprovisioned(), checked(), Configured, Answered, refuses()], true),
-        (vec![reprovisioned(), checked(), Configured, Answered, refuses(), Silent, Answered], true),
+        (vec![reprovisioned(), checked(), Configured, Answered, refuses(), WentAbsent, Answered], true),
         (vec![reprovisioned(), checked(), Configured, Answered, refuses(), Expired], true),
         (vec![reprovisioned(), checked(), Configured, Answered, refuses(), allows()], false),
         (vec![reprovisioned(), checked(), Configured, Answered, allows(), refuses()], false),

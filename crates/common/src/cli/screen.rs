@@ -244,7 +244,7 @@ impl Screen {
 
         let mut out = String::new();
         for (at, [count, first, second, example, fix]) in rows.iter().enumerate() {
-            let labels = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}");
+            let labels = format!("  {count:>counts$}  {first:<first_width$}  {second:<second_width$}");
             if is_stacked {
                 let labels = fold(labels.trim_end(), terminal.width);
                 let _ = if at == 0 {

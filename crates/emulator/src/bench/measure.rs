@@ -410,8 +410,7 @@ impl BenchRun<'_> {
         children: &mut Children,
     ) -> Result<RunFigures, StageError> {
         let baseline = probe.latest().clone();
-        let counted_since_start =
-            |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
+        let increase = |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
         let servers = self.setting.servers as u64;
         let end = Instant::now() + self.setting.timeout;
         let mut ticks = tokio::time::interval(SAMPLE_EVERY);
@@ -431,8 +430,8 @@ impl BenchRun<'_> {
                         provisioned: stats.provisioned,
                         waiting: stats.provisioning + stats.down,
                         restarting: stats.restarting,
-                        failures: counted_since_start(&probe, FAILURES),
-                        helper_runs: counted_since_start(&probe, HELPER_RUNS),
+                        failures: increase(&probe, FAILURES),
+                        helper_runs: increase(&probe, HELPER_RUNS),
                     });
                     if self.setting.lone && lone.is_none() && fleet.all_started() {
                         let command = self.fleet_command(network, 1, "lone{}.example.net");
@@ -441,7 +440,7 @@ impl BenchRun<'_> {
                     if stats.provisioned == servers {
                         all_back_at.get_or_insert_with(Instant::now);
                     } else if self.setting.fault.is_empty() {
-                        children.check_progress(&fleet.latest, counted_since_start(&probe, FAILURES))?;
+                        children.check_progress(&fleet.latest, increase(&probe, FAILURES))?;
                     } else if stats.provisioned + stats.stopped + stats.vanished == servers {
                         break;
                     }
@@ -451,8 +450,8 @@ impl BenchRun<'_> {
                     probe.sample().await;
                     most_waiting = most_waiting.max(to_count(probe.latest().sum("choria_provisioner_work_queue_entries")));
                     let lone_done = lone.as_ref().is_none_or(|lone| lone.latest.totals.provisioned == 1);
-                    let confirmed = counted_since_start(&probe, CONFIRMED) >= servers
-                        && counted_since_start(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
+                    let confirmed = increase(&probe, CONFIRMED) >= servers
+                        && increase(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
                     if lone_done && all_back_at.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_TIMEOUT) {
                         break;
                     }
@@ -476,9 +475,9 @@ impl BenchRun<'_> {
             servers,
             provisioned: fleet.latest.totals.provisioned,
             duplicate_configures: fleet.latest.totals.repeated_configures,
-            failures: counted_since_start(&probe, FAILURES),
-            confirmed: counted_since_start(&probe, CONFIRMED),
-            helper_runs: counted_since_start(&probe, HELPER_RUNS),
+            failures: increase(&probe, FAILURES),
+            confirmed: increase(&probe, CONFIRMED),
+            helper_runs: increase(&probe, HELPER_RUNS),
             median_attempt_ms: fleet.latest.times.median_attempt_ms,
             elapsed_s,
             serving_s: Duration::from_millis(fleet.latest.times.back_ms.unwrap_or(0)).as_secs_f64(),

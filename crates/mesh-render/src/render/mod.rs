@@ -167,7 +167,7 @@ impl Values<'_> {
                 blockers.add_refusal(format!("{kind} {name}: {refuser} refused: {reason}"), *retry_at);
             }
             Some(ValueState::Unproven(reason)) => {
-                blockers.add_refusal(format!("{kind} {name}: {reason}"), None)
+                blockers.add_refusal(format!("{kind} {name}: {reason}"), None);
             }
             Some(ValueState::Here(StoredValue::Consumers(consumers))) => {
                 self.check_credentials(&name, consumers, blockers);
@@ -187,7 +187,7 @@ impl Values<'_> {
                     blockers.add_missing("consumers", provision, *why);
                 }
                 Some(ValueState::Unproven(why)) => {
-                    blockers.add_refusal(format!("consumers {provision}: {why}"), None)
+                    blockers.add_refusal(format!("consumers {provision}: {why}"), None);
                 }
                 Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
             }

@@ -38,7 +38,7 @@ impl Module {
         loop {
             // A rollback may have begun in the meantime. It holds the module back while it changes the
             // inputs.
-            self.signals.wait_until_resumed().await;
+            self.signals.wait_until_released().await;
             let manifest = self.manifest(assigned, wants);
             let missing = match self.node.read(&self.name, assigned, wants) {
                 // The manifest changed during the read, so it isn't known which one the values match.

@@ -174,7 +174,7 @@ impl Module {
 
         loop {
             // A rollout holds the module back while it changes several inputs that belong together.
-            signals.wait_until_resumed().await;
+            signals.wait_until_released().await;
             debounce.started(node.timers.now().mono);
             let changes = signals.changes.load(Ordering::SeqCst);
 
@@ -261,7 +261,7 @@ impl Module {
 
         let templates = self.templates(assigned, &plan.templates).await;
         // A rollback may have begun while the templates were loading.
-        self.signals.wait_until_resumed().await;
+        self.signals.wait_until_released().await;
         let prepared = self.check(plan, &templates)?;
 
         // Plan, values and secrets arrive separately. This waits until they match.

@@ -147,7 +147,7 @@ async fn status_poll(machines: &BTreeMap<String, &str>, has_vault: bool, random:
         name: "app",
         revisions: &revisions,
         side: Side::Target,
-        queue,
+        awaiting_turn: queue,
         direct: BTreeMap::new(),
     };
     let version = |node: &String| if machines[node] == "denied secret" { DENIED } else { 7 };
