@@ -31,7 +31,7 @@ use self::check::{CheckArgs, Style, load_and_examine, render};
 use self::helper::HelperTestArgs;
 use self::provider::ProviderCommand;
 use self::steps::StepsCommand;
-use crate::config::{INITIALISED_FILE, initialised_file};
+use crate::config::{PROVISIONER_YAML, initialised_file};
 use crate::daemon::RunOptions;
 use crate::site::init::InitArgs;
 use crate::site::{self, init, rotate};
@@ -173,7 +173,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = environment::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
         say(&format!(
-            "error: no configuration file was specified, and the current directory has no {INITIALISED_FILE} \
+            "error: no configuration file was specified, and the current directory has no {PROVISIONER_YAML} \
              that is owned by you: use --config <FILE>, or run `quartermaster init --broker HOST --names \
              PATTERN` first\n"
         ));

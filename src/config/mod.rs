@@ -56,12 +56,12 @@ pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
 pub(crate) const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
 
 /// Where `init` writes the configuration.
-pub(crate) const INITIALISED_FILE: &str = "provisioner/provisioner.yaml";
+pub(crate) const PROVISIONER_YAML: &str = "provisioner/provisioner.yaml";
 
 /// The configuration that `init` wrote in the working directory. That of another user is ignored, because it
 /// can name programs.
 pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
-    let file = system.absolute(Path::new(INITIALISED_FILE));
+    let file = system.absolute(Path::new(PROVISIONER_YAML));
     let is_own = |path: &Path| {
         path.symlink_metadata().is_ok_and(|meta| meta.uid() == rustix::process::geteuid().as_raw())
     };
@@ -85,10 +85,10 @@ pub(crate) fn why_default_is_inaccessible(system: &SystemContext<'_>) -> Option<
 
     // At this point, a file from `init` can only be another user's. `exists` can't see it in a directory that this user
     // may not enter.
-    let local = system.absolute(Path::new(INITIALISED_FILE));
+    let local = system.absolute(Path::new(PROVISIONER_YAML));
     let is_closed = local.parent().is_some_and(Path::is_dir) && how_to_read(&local).is_some();
     let is_foreign = is_closed || local.exists();
     (is_foreign && !packaged.exists()).then(|| {
-        format!("the user `{user}` has no permission to use {INITIALISED_FILE}: run the command as its owner")
+        format!("the user `{user}` has no permission to use {PROVISIONER_YAML}: run the command as its owner")
     })
 }

@@ -27,7 +27,7 @@ use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_ter
 use super::{Description, Site, SiteError, read_offline_file, texts};
 use crate::daemon::operators::{OperatorRole, REPLIES, REQUESTS};
 
-pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
+pub(crate) const PROVISIONING_JWT_FILE: &str = "image/provisioning.jwt";
 const SIGNER_CALLER: &str = "provisioner_signer";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -343,7 +343,8 @@ impl Site {
             return Ok(());
         }
 
-        let claims = self.files.get(IMAGE_TOKEN)?.and_then(|text| parse_provisioning(text.trim()).ok());
+        let claims =
+            self.files.get(PROVISIONING_JWT_FILE)?.and_then(|text| parse_provisioning(text.trim()).ok());
         let has_token = claims.as_ref().is_some_and(|claims| claims.cht == *self.shared.token);
         let is_token_replaced = self.shared.token != self.applied_token;
         // The token differs although this command has not replaced it, so it was edited by hand.
@@ -384,7 +385,7 @@ impl Site {
         }
 
         let public = VerifyKey::Ed25519(key.ed25519_public().unwrap_or_default());
-        let previous = self.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+        let previous = self.files.get(PROVISIONING_JWT_FILE)?.unwrap_or_default();
         if let Ok(mut previous_claims) = verify_provisioning(previous.trim(), &public, clock::now()) {
             if self.changes_image_brokers() {
                 previous_claims.chu = new.chu;
@@ -398,7 +399,7 @@ impl Site {
             new = previous_claims;
         }
 
-        self.files.put_secret(IMAGE_TOKEN, sign_claims(&new, &key)?);
+        self.files.put_secret(PROVISIONING_JWT_FILE, sign_claims(&new, &key)?);
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::credentials::IMAGE_TOKEN;
+use super::credentials::PROVISIONING_JWT_FILE;
 use super::description::{host_and_port, parse_address, parse_host};
 use super::files::{digest, unusable};
 use super::install::key_directory;
@@ -22,7 +22,7 @@ use super::merge::{settings, yaml};
 use super::operators::RULES;
 use super::state::SecretText;
 use super::{Description, Files, Shared, Site, SiteError, callers, keys, texts};
-use crate::config::INITIALISED_FILE;
+use crate::config::PROVISIONER_YAML;
 
 const CHORIA_CFG: &str = "provisioner/choria.cfg";
 /// The digests of the files in `image/` that `init` wrote before sites had descriptions.
@@ -40,7 +40,7 @@ fn string_at<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
 
 /// The instances use the secrets in provisioner.yaml, so all other files follow an edit there.
 pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
-    let configuration = site.files.get(INITIALISED_FILE)?.unwrap_or_default();
+    let configuration = site.files.get(PROVISIONER_YAML)?.unwrap_or_default();
     let values = yaml::values(&configuration).unwrap_or_default();
 
     let Shared { token, password, .. } = &mut site.shared;
@@ -55,8 +55,8 @@ pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
 /// Fills the description, the shared values and the history of `site` from its files.
 pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     check_folder(site)?;
-    let configuration = yaml::values(&site.files.read(INITIALISED_FILE)?).map_err(|error| {
-        unusable(Path::new(INITIALISED_FILE), format!("line {}: {error}", error.place.line))
+    let configuration = yaml::values(&site.files.read(PROVISIONER_YAML)?).map_err(|error| {
+        unusable(Path::new(PROVISIONER_YAML), format!("line {}: {error}", error.place.line))
     })?;
     let choria_cfg = site.files.read(CHORIA_CFG)?;
 
@@ -94,9 +94,9 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
 }
 
 fn check_folder(site: &Site) -> Result<(), SiteError> {
-    if !site.files.has(INITIALISED_FILE) {
+    if !site.files.has(PROVISIONER_YAML) {
         let why = format!(
-            "it has no {INITIALISED_FILE}. Pass the site directory that `init` created with --dir. If you have \
+            "it has no {PROVISIONER_YAML}. Pass the site directory that `init` created with --dir. If you have \
              moved the provisioner's files, copy them back"
         );
         return Err(unusable(&site.dir, why));
@@ -170,7 +170,7 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         trusted: site.files.get("provisioner/ca.pem")?.map(|pem| pem.to_string()),
         // If `init` had signed provisioning.jwt, it would have left that file or its public key here.
         has_foreign_image: site.description.joined
-            && !site.files.has(IMAGE_TOKEN)
+            && !site.files.has(PROVISIONING_JWT_FILE)
             && !site.files.has("broker/image.public"),
         ..Shared::default()
     };
@@ -184,7 +184,7 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         let issuer = keys.into_iter().flatten().find_map(public_key);
         let issuer = issuer.ok_or_else(|| {
             unusable(
-                Path::new(INITIALISED_FILE),
+                Path::new(PROVISIONER_YAML),
                 "the issuer's public key was not found; set `jwt_verify_cert` \
                  to that key in hexadecimal, not to a file name",
             )
@@ -297,7 +297,7 @@ fn adopt_former_names(site: &mut Site, broker: &ServerAddress) -> Result<(), Sit
 
 /// Takes the SRV domain (`chsrv`) and the brokers that servers know (`chu`) from provisioning.jwt.
 fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
-    let token = site.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+    let token = site.files.get(PROVISIONING_JWT_FILE)?.unwrap_or_default();
     let Ok(claims) = parse_provisioning(token.trim()) else { return Ok(()) };
 
     site.description.srv_domain = parse_host(&claims.chsrv).ok();

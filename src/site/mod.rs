@@ -49,7 +49,7 @@ use quartermaster_proto::choria::trust::ChainRefusal;
 use zeroize::Zeroizing;
 
 pub(crate) use self::command::{SiteArgs, run};
-pub(crate) use self::credentials::{CredentialKind, IMAGE_TOKEN};
+pub(crate) use self::credentials::{CredentialKind, PROVISIONING_JWT_FILE};
 pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
 pub(crate) use self::files::Files;
 use self::files::unusable;
@@ -57,7 +57,7 @@ use self::merge::ConflictArgs;
 pub(crate) use self::report::Report;
 pub(crate) use self::state::Shared;
 use self::state::{History, STATE, StoredSite};
-use crate::config::INITIALISED_FILE;
+use crate::config::PROVISIONER_YAML;
 use crate::unix_account::how_to_read;
 
 #[derive(Debug, thiserror::Error)]
@@ -250,7 +250,7 @@ impl Site {
     pub(crate) fn open(args: &FolderArgs) -> Result<Self, SiteError> {
         let mut site = Self::new(args, Description::default())?;
         // If permissions keep this user out, say how to get access before anything else fails.
-        for name in [STATE, INITIALISED_FILE] {
+        for name in [STATE, PROVISIONER_YAML] {
             if let Some(why) = how_to_read(&site.dir.join(name)) {
                 return Err(unusable(&site.dir, why));
             }
@@ -327,6 +327,6 @@ impl Site {
 
     /// A configuration with which commands on this machine reach the instances.
     pub(crate) fn control_config_path(&self) -> PathBuf {
-        install::control_file(self.dir.join(INITIALISED_FILE))
+        install::control_file(self.dir.join(PROVISIONER_YAML))
     }
 }

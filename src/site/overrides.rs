@@ -5,10 +5,10 @@ use quartermaster_common::address::without_credentials;
 use quartermaster_proto::choria::token::parse_provisioning;
 use serde_json::Value;
 
-use super::credentials::IMAGE_TOKEN;
+use super::credentials::PROVISIONING_JWT_FILE;
 use super::merge::{settings, yaml};
 use super::{Site, SiteError};
-use crate::config::INITIALISED_FILE;
+use crate::config::PROVISIONER_YAML;
 
 const CHORIA_FILE: &str = "provisioner/choria.cfg";
 const BROKERS: &str = "plugin.choria.middleware_hosts";
@@ -16,7 +16,7 @@ const BROKERS: &str = "plugin.choria.middleware_hosts";
 type ReadValue = fn(&Value) -> Value;
 
 /// Each key, and how to read it from provisioner.yaml.
-const IN_CONFIGURATION: [(&str, ReadValue); 5] = [
+const KEYS_IN_PROVISIONER_YAML: [(&str, ReadValue); 5] = [
     ("vault", |values| {
         value_at(values, "/certificates/vault/address").as_str().map(without_credentials).into()
     }),
@@ -48,15 +48,16 @@ impl Site {
         let generated = |name: &str| self.history.generated.get(name).map(|text| text.0.as_str());
         let mut found = Vec::new();
 
-        if let Some(edited) = self.files.get(INITIALISED_FILE)?
+        if let Some(edited) = self.files.get(PROVISIONER_YAML)?
             && let Ok(edited) = yaml::values(&edited)
-            && let Some(Ok(generated)) = generated(INITIALISED_FILE).map(yaml::values)
+            && let Some(Ok(generated)) = generated(PROVISIONER_YAML).map(yaml::values)
         {
-            let differing = IN_CONFIGURATION.iter().filter(|(_, read)| read(&edited) != read(&generated));
+            let differing =
+                KEYS_IN_PROVISIONER_YAML.iter().filter(|(_, read)| read(&edited) != read(&generated));
             found.extend(differing.map(|(key, read)| Override {
                 key,
                 value: read(&edited),
-                file: INITIALISED_FILE,
+                file: PROVISIONER_YAML,
             }));
         }
 
@@ -74,11 +75,15 @@ impl Site {
             });
         }
 
-        if let Some(token) = self.files.get(IMAGE_TOKEN)?
+        if let Some(token) = self.files.get(PROVISIONING_JWT_FILE)?
             && let Ok(claims) = parse_provisioning(token.trim())
             && claims.update != self.description.upgrades
         {
-            found.push(Override { key: "upgrades", value: claims.update.into(), file: IMAGE_TOKEN });
+            found.push(Override {
+                key: "upgrades",
+                value: claims.update.into(),
+                file: PROVISIONING_JWT_FILE,
+            });
         }
         Ok(found)
     }

@@ -15,7 +15,7 @@ use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
-use super::credentials::IMAGE_TOKEN;
+use super::credentials::PROVISIONING_JWT_FILE;
 use super::description::{host_and_port, this_machine};
 use super::merge::yaml::flow_style;
 use super::operators::RULES;
@@ -372,8 +372,8 @@ impl Steps<'_> {
             }
         }
 
-        if self.changed.contains(&IMAGE_TOKEN) {
-            self.add(format!("Put {IMAGE_TOKEN} into /etc/choria in your machine images."));
+        if self.changed.contains(&PROVISIONING_JWT_FILE) {
+            self.add(format!("Put {PROVISIONING_JWT_FILE} into /etc/choria in your machine images."));
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
             self.add(
@@ -382,7 +382,7 @@ impl Steps<'_> {
         }
         if after.upgrades != before.upgrades {
             self.add(format!(
-                "Copy {IMAGE_TOKEN} to the running servers too, because a server's own copy determines whether \
+                "Copy {PROVISIONING_JWT_FILE} to the running servers too, because a server's own copy determines whether \
                  it accepts upgrades."
             ));
         }

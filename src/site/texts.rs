@@ -15,7 +15,7 @@ use super::merge::join;
 use super::merge::yaml::{self, flow_style};
 use super::operators::RULES;
 use super::{Site, SiteError, callers, rotation};
-use crate::config::INITIALISED_FILE;
+use crate::config::PROVISIONER_YAML;
 
 /// The mount of the PKI in Vault.
 pub(super) const PKI: &str = "choria-pki";
@@ -202,7 +202,7 @@ fn provisioner_yaml(site: &Site) -> Result<String, SiteError> {
 /// rollback and its deadline on: they change who can get credentials and how long steps may take, so the operator of an
 /// older site has to decide.
 fn was_generated_with(site: &Site, key: &str) -> bool {
-    let Some(earlier) = site.history.generated.get(INITIALISED_FILE) else { return true };
+    let Some(earlier) = site.history.generated.get(PROVISIONER_YAML) else { return true };
     yaml::values(&earlier.0).is_ok_and(|values| values.pointer(key).is_some())
 }
 

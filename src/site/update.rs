@@ -14,7 +14,7 @@ use super::merge::{self, Conflicts, Side};
 use super::operators::RULES;
 use super::state::{self, STATE, SecretText, StoredSite};
 use super::{DESCRIPTION, Description, Site, SiteError, texts};
-use crate::config::INITIALISED_FILE;
+use crate::config::PROVISIONER_YAML;
 
 impl Site {
     /// Stages all files. Returns the names of the generated files that have edits of the operator.
@@ -111,14 +111,14 @@ impl Site {
 
     /// False if the configuration is known to name a helper or other rules.
     pub(super) fn uses_rules(&self) -> Result<bool, SiteError> {
-        let values = self.files.get(INITIALISED_FILE)?.and_then(|text| merge::yaml::values(&text).ok());
+        let values = self.files.get(PROVISIONER_YAML)?.and_then(|text| merge::yaml::values(&text).ok());
         Ok(values.is_none_or(|values| values.get("rules").is_some_and(|file| file == "rules.yaml")))
     }
 
     /// Refuses to change a configuration of the provisioner that is missing from the site directory, because a new one
     /// would lack its edits. The user can still ask for a new one with `--missing`.
     pub(super) fn require_editable(&self, name: &str) -> Result<(), SiteError> {
-        let is_needed = [INITIALISED_FILE, "provisioner/choria.cfg"].contains(&name)
+        let is_needed = [PROVISIONER_YAML, "provisioner/choria.cfg"].contains(&name)
             || (name == RULES && self.uses_rules()?);
         if is_needed && !self.files.has(name) && !self.should_recreate(name) {
             return Err(SiteError::Refused(format!(

@@ -47,7 +47,7 @@ mod upgrade;
 pub use self::ports::{ClaimEnd, ClaimedHost};
 pub use self::provider_steps::with_row_values_interpreted;
 pub use self::reply_check::key_problem;
-pub use self::step_roots::{helper_root, root_types, roots_of_row};
+pub use self::step_roots::{helper_variable, root_types, variables_of_row};
 pub(crate) use commitment::Material;
 pub use commitment::{Commitment, Resume};
 pub use configuration::{

@@ -144,7 +144,7 @@ impl HelperPort for HelperHandle {
         let handle = self.clone();
         Box::pin(async move {
             let Some(rules) = handle.rules() else { return Ok(Members::new()) };
-            rules.row_roots(&input).await
+            rules.row_variables(&input).await
         })
     }
 

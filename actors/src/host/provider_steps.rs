@@ -31,7 +31,7 @@ use tracing::{Instrument as _, info_span};
 use super::SiteSteps;
 use super::attempt::{Attempt, AttemptStop};
 use super::step_port::ServerStepPort;
-use super::step_roots::helper_root;
+use super::step_roots::helper_variable;
 use crate::journal::is_displayable_setting;
 use crate::model::{AttemptError, AttemptOutcome, Step};
 use crate::rules::rewrite_cells_in_step;
@@ -330,7 +330,7 @@ impl Attempt {
             roots = referenced_values(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
-        roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
+        roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_variable));
         roots.insert(
             IS_NEW_SERVER.to_owned(),
             (!self.context.tracker.store.has_served(&self.identity)).into(),

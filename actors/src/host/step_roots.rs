@@ -56,12 +56,12 @@ fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
 }
 
 /// The root `row` and its hidden companion `EMPTY_PAGE`, for a sample server whose row is given instead of looked up.
-pub fn roots_of_row(row: Value) -> Members {
+pub fn variables_of_row(row: Value) -> Members {
     Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), false.into())])
 }
 
 /// The root `helper`: the response of the rules or the helper for this server.
-pub fn helper_root(reply: &HelperReply) -> Value {
+pub fn helper_variable(reply: &HelperReply) -> Value {
     let map = |map: &BTreeMap<String, String>| -> Value {
         map.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))).collect()
     };

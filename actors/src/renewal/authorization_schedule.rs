@@ -2,7 +2,7 @@
 //! loop in `authorization.rs` sends the checks, and stores the answers in the servers' records.
 //!
 //! The schedule is derived from those records. A server is checked soon after it is configured, then about daily, and
-//! hourly while it doesn't accept. If any server has taken a check for a real request, all checks are suspended.
+//! hourly while it doesn't accept. If any server has mistaken a check for a real request, all checks are suspended.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) struct AuthorizationSchedule {
     next_check_of: HashMap<Identity, UnixSeconds>,
     /// The servers with a check in progress.
     pub open: HashSet<Identity>,
-    /// The servers that have taken a check for a real reprovision request.
+    /// The servers that have mistaken a check for a real reprovision request.
     reprovisioned_by_check: BTreeSet<Identity>,
 }
 
@@ -56,7 +56,7 @@ impl AuthorizationSchedule {
         self.client_identity.filter(|_| self.reprovisioned_by_check.is_empty())
     }
 
-    /// A server that has taken a check for a real reprovision request, and so has suspended all checks.
+    /// A server that has mistaken a check for a real reprovision request, and so has suspended all checks.
     pub(crate) fn reprovisioned_by_check(&self) -> Option<&Identity> {
         self.reprovisioned_by_check.first()
     }

@@ -124,7 +124,7 @@ impl RuleSet {
     }
 
     /// Looks the server up in the inventory, and returns the variables that this adds to the scope.
-    pub(super) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
+    pub(super) async fn row_variables(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         let Some(lookup) = &self.lookup else { return Ok(Members::new()) };
         lookup.roots(&self.scope(input)?).await
     }

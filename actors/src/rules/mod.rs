@@ -205,8 +205,8 @@ impl Rules {
 
     /// Looks a server up in the inventory, and returns the top-level variables, such as `row`, that this adds for its
     /// provider steps.
-    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
-        self.active_set().row_roots(input).await.map_err(|failure| failure.error)
+    pub async fn row_variables(&self, input: &HelperInput) -> Result<Members, RulesError> {
+        self.active_set().row_variables(input).await.map_err(|failure| failure.error)
     }
 
     /// The present version of the rules, which later changes of the files don't affect.

@@ -68,8 +68,8 @@ impl<'a> PinnedRules<'a> {
     }
 
     /// Looks the server up in the inventory, and returns the variables that this adds, such as `row`.
-    pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
-        self.set.row_roots(input).await
+    pub(crate) async fn row_variables(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
+        self.set.row_variables(input).await
     }
 
     /// The response of the first rule that matches.

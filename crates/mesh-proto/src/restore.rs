@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::message::encode;
-use super::revision::BatchId;
+use super::revision::SecretBatchId;
 use super::rollout::ShortDigest;
 use super::vault::SecretName;
 
@@ -48,9 +48,9 @@ pub struct ModuleHistory {
     /// The serial numbers of its latest changes, the oldest first. They are times in milliseconds.
     pub changes: Vec<u64>,
     /// The last batch that has set each secret.
-    pub secrets: BTreeMap<String, BatchId>,
+    pub secrets: BTreeMap<String, SecretBatchId>,
     /// The batch of the declared revision.
-    pub batch: BatchId,
+    pub batch: SecretBatchId,
     /// A rollout is giving machines that batch in place of another.
     pub is_rolling_out: bool,
 }
@@ -106,12 +106,12 @@ pub enum RestoreRequest {
 
 /// Asks `serve` which machines of these modules may have something newer than its record of losses shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnheardRequest {
+pub struct UnpolledMachinesRequest {
     pub modules: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnheardReply {
+pub struct UnpolledMachinesReply {
     /// `None` if there are too many to list.
     pub machines: Option<BTreeSet<String>>,
 }

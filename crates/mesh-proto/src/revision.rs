@@ -32,7 +32,7 @@ const SCOPE_MEMBER: &str = r#","revision":"#;
 
 /// Identifies a batch of secrets. The default stands for none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BatchId(pub u64);
+pub struct SecretBatchId(pub u64);
 
 /// What a machine must have before it writes the files of a module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct Manifest {
     pub plan: ShortDigest,
     /// The digests of the declared config values.
     pub values: BTreeMap<String, ShortDigest>,
-    pub batch: BatchId,
+    pub batch: SecretBatchId,
     /// A rollback has brought this revision back, so earlier files may have to be restored. The inputs can't
     /// show that, because a `config unset` can lead to the same ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -146,7 +146,7 @@ pub fn module_of(name: &str) -> &str {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretContext {
     /// The answer may be used with a manifest that has one of these.
-    pub batches: Vec<BatchId>,
+    pub batches: Vec<SecretBatchId>,
     /// The groups for which the value was chosen.
     pub groups: Option<Vec<String>>,
     /// The versions that all secrets of the plan had at that moment, by their names in the plan. They show
@@ -186,9 +186,9 @@ impl SecretAnswer {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveBatches {
     /// The batch of the machines that the rollout hasn't reached.
-    pub before: BatchId,
+    pub before: SecretBatchId,
     /// The batch that is being rolled out.
-    pub target: BatchId,
+    pub target: SecretBatchId,
     /// The staged values are about to replace the old ones for all machines.
     pub is_finishing: bool,
 }
@@ -198,9 +198,9 @@ pub struct ActiveBatches {
 pub struct ModuleBatches {
     pub active: ActiveBatches,
     /// No machine gets these batches until they are declared.
-    pub prepared: Vec<BatchId>,
+    pub prepared: Vec<SecretBatchId>,
     /// The latest batches that were declared and then stored or staged.
-    pub applied: Vec<BatchId>,
+    pub applied: Vec<SecretBatchId>,
 }
 
 /// A module in the reply to a [`BatchRequest`].
@@ -228,7 +228,7 @@ pub enum BatchRequest {
         module: String,
         expected: ModuleBatches,
         active: ActiveBatches,
-        declared: Vec<BatchId>,
+        declared: Vec<SecretBatchId>,
         #[serde(default)]
         expected_history: Option<ShortDigest>,
         #[serde(default)]

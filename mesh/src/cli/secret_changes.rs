@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quartermaster_common::suggest::{hint, near};
-use quartermaster_mesh_proto::revision::{BatchId, group_of, module_of, split_target};
+use quartermaster_mesh_proto::revision::{SecretBatchId, group_of, module_of, split_target};
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret};
 use tokio::time::timeout;
 
@@ -34,9 +34,9 @@ pub(super) struct SentSecrets {
     pub names: BTreeSet<String>,
     pub staged: Vec<StagedSecret>,
     /// The batches that the declaration must name, by module.
-    pub batches: BTreeMap<String, BatchId>,
+    pub batches: BTreeMap<String, SecretBatchId>,
     /// The same batches, by the names of their secrets.
-    pub secret_batches: BTreeMap<String, BatchId>,
+    pub secret_batches: BTreeMap<String, SecretBatchId>,
 }
 
 impl SentSecrets {

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, esc, key};
 use quartermaster_mesh_render::check::NeededValue;
-pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
+pub(super) use quartermaster_mesh_render::render::{Consumers, StoredValue, ValueSources, ValueState};
 
 use super::NodeState;
 use super::mirrors::Mirror;
@@ -49,7 +49,7 @@ impl NodeState {
                 StoredValue::Consumers(consumers.of(&self.node, &(module.to_owned(), provision.clone())))
             }
         };
-        Ok(ValueState::Here(value))
+        Ok(ValueState::Available(value))
     }
 
     /// Returns the valid items of one of this node's collections.

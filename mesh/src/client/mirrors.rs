@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::{Kind, esc, key, unesc};
 use quartermaster_mesh_render::check::NeededValue;
 
-use super::lookup::RegistryView;
+use super::lookup::ValueSources;
 use super::{Node, NodeState};
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
@@ -351,14 +351,14 @@ pub(super) async fn mirror_registry(
                 BucketEvent::Loaded | BucketEvent::Held { .. } => is_complete = true,
                 BucketEvent::NoBucket if entries.is_empty() => {
                     is_complete = false;
-                    node.set_registry(RegistryView::unknown(MissingReason::NoBucket));
+                    node.set_registry(ValueSources::unknown(MissingReason::NoBucket));
                 }
                 BucketEvent::Deleted(_) | BucketEvent::NoBucket | BucketEvent::Outdated(_) => {}
             }
         }
 
         if is_complete {
-            node.set_registry(RegistryView { unknown: None, entries: Arc::new(entries.clone()) });
+            node.set_registry(ValueSources { unknown: None, entries: Arc::new(entries.clone()) });
         }
     }
 }

@@ -45,7 +45,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::engine::EngineClient;
-use self::lookup::{Consumers, RegistryView, StoredValue, ValueState};
+use self::lookup::{Consumers, StoredValue, ValueSources, ValueState};
 use self::mirrors::{Bucket, Mirror};
 use self::records::Records;
 use self::revision::MissingPart;
@@ -196,7 +196,7 @@ struct NodeState {
     /// The modules of all nodes that use a service of another module, their provider. `None` until all
     /// assignments are known.
     consumers: Option<Consumers>,
-    registry: RegistryView,
+    registry: ValueSources,
     mirrors: BTreeMap<Bucket, Mirror>,
     /// Counts the changes in the mirrors, so that a status poll can tell that there were none.
     mirror_changes: u64,
@@ -259,7 +259,7 @@ impl NodeState {
     ) -> BTreeSet<NeededValue> {
         let mut all = wants.clone();
         for want in wants.iter().filter(|want| matches!(want, NeededValue::Consumers(_))) {
-            if let ValueState::Here(StoredValue::Consumers(consumers)) = self.find(module, want) {
+            if let ValueState::Available(StoredValue::Consumers(consumers)) = self.find(module, want) {
                 all.extend(
                     consumers.iter().filter_map(|consumer| Some(NeededValue::Vault(consumer.pair()?))),
                 );
@@ -305,7 +305,7 @@ impl Node {
             changed: BTreeSet::new(),
             revision: 0,
             consumers: None,
-            registry: RegistryView::unknown(MissingReason::NotLoaded),
+            registry: ValueSources::unknown(MissingReason::NotLoaded),
             mirrors: BTreeMap::new(),
             mirror_changes: 0,
             secrets: Secrets::new(seen_versions.clone()),
@@ -434,7 +434,7 @@ impl Node {
         module: &str,
         assigned: &OwnAssignment,
         wants: &BTreeSet<NeededValue>,
-    ) -> Result<(RegistryView, BTreeMap<NeededValue, ValueState>), MissingPart> {
+    ) -> Result<(ValueSources, BTreeMap<NeededValue, ValueState>), MissingPart> {
         let revision = assigned.revision;
         let now = self.timers.now();
         let mut state = self.state();
@@ -465,7 +465,7 @@ impl Node {
     }
 
     /// Replaces the registry, which says where each kind of value is stored. A change wakes all modules.
-    fn set_registry(&self, registry: RegistryView) {
+    fn set_registry(&self, registry: ValueSources) {
         let now = self.timers.now();
         let mut state = self.state();
         if state.registry.unknown == registry.unknown && state.registry.entries == registry.entries {

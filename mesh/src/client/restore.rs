@@ -37,7 +37,7 @@ impl RenderedRevision {
         for (want, state) in found {
             if let (
                 NeededValue::Vault(SecretName::Own { .. }),
-                ValueState::Here(StoredValue::Secret(value)),
+                ValueState::Available(StoredValue::Secret(value)),
             ) = (want, state)
             {
                 digests.push_str(&key.digest(value.as_bytes(), true));

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::revision::{BatchId, MANIFEST, Manifest, SecretContext};
+use quartermaster_mesh_proto::revision::{MANIFEST, Manifest, SecretBatchId, SecretContext};
 use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
@@ -29,7 +29,7 @@ pub(super) enum MissingPart {
     Plan,
     Value(String),
     /// These must be requested again, to fit a manifest with this batch.
-    Secrets(Vec<SecretName>, Option<BatchId>),
+    Secrets(Vec<SecretName>, Option<SecretBatchId>),
 }
 
 impl MissingPart {
@@ -114,7 +114,7 @@ impl SecretContexts {
     fn outdated(
         &self,
         names: &[&SecretName],
-        batch: Option<BatchId>,
+        batch: Option<SecretBatchId>,
         groups: Option<&Vec<String>>,
     ) -> Vec<SecretName> {
         let answers: Vec<_> = names.iter().filter_map(|name| self.answers.get_key_value(*name)).collect();
@@ -155,7 +155,8 @@ impl NodeState {
         for (want, state) in found {
             // Only a value, or the answer that there is none, can be outdated. If the request was refused or
             // never answered, the module reports that instead.
-            let is_usable = matches!(state, ValueState::Here(_) | ValueState::Missing(MissingReason::Absent));
+            let is_usable =
+                matches!(state, ValueState::Available(_) | ValueState::Missing(MissingReason::Absent));
 
             match (want, &manifest) {
                 (NeededValue::Config(name), Some(manifest)) => {
@@ -224,7 +225,7 @@ pub(super) const fn is_part_of_revision(want: &NeededValue) -> bool {
 }
 
 /// The secrets that were requested again since the last backoff, each with the batch that was wanted.
-pub(super) type Requested = BTreeSet<(SecretName, Option<BatchId>)>;
+pub(super) type Requested = BTreeSet<(SecretName, Option<SecretBatchId>)>;
 
 #[cfg(test)]
 mod tests {

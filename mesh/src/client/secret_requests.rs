@@ -195,7 +195,7 @@ impl SecretRequests {
 
             // The vault announces changes only to nodes whose plans name the value. So one that no module has
             // wanted for a while may be out of date.
-            if is_newly_wanted && matches!(entry.current, Some(ValueState::Here(_))) {
+            if is_newly_wanted && matches!(entry.current, Some(ValueState::Available(_))) {
                 entry.earlier = entry.current.take();
             }
 
@@ -309,7 +309,7 @@ impl RequestState {
         // If the vault has nothing better, the held value stays in use, and so does one that was held
         // earlier.
         let earlier = self.earlier.take();
-        let has_fallback = earlier.is_some() || matches!(self.current, Some(ValueState::Here(_)));
+        let has_fallback = earlier.is_some() || matches!(self.current, Some(ValueState::Available(_)));
 
         let outdated = |earlier| {
             if has_fallback {
@@ -335,7 +335,7 @@ impl RequestState {
                     self.version = Some(version);
                     effects.push(SecretEffect::Use(name.clone(), version));
                 }
-                AnswerOutcome::done(Some(ValueState::Here(StoredValue::Secret(value))))
+                AnswerOutcome::done(Some(ValueState::Available(StoredValue::Secret(value))))
             }
             VaultReply::Absent => {
                 AnswerOutcome::retry(Some(ValueState::Missing(MissingReason::Absent)), RetryDelays::ABSENT)

@@ -141,7 +141,7 @@ impl Secrets {
     }
 
     pub(super) fn has(&self, name: &SecretName) -> bool {
-        matches!(self.values.get(name), Some(ValueState::Here(_)))
+        matches!(self.values.get(name), Some(ValueState::Available(_)))
     }
 
     /// Changes what a module wants.
@@ -247,7 +247,7 @@ impl Secrets {
         );
 
         match self.values.get(name) {
-            Some(ValueState::Here(_)) if is_no_answer => false,
+            Some(ValueState::Available(_)) if is_no_answer => false,
             known => known != Some(found),
         }
     }
@@ -454,7 +454,7 @@ mod tests {
 
         fn known(&self) -> String {
             match self.secrets.get(&A.parse().unwrap()) {
-                ValueState::Here(StoredValue::Secret(value)) => {
+                ValueState::Available(StoredValue::Secret(value)) => {
                     String::from_utf8(value.as_bytes().to_vec()).unwrap()
                 }
                 ValueState::Missing(why) => why.name().to_owned(),

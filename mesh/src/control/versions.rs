@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::esc;
 use quartermaster_mesh_proto::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::report::Report;
-use quartermaster_mesh_proto::restore::UnheardRequest;
+use quartermaster_mesh_proto::restore::UnpolledMachinesRequest;
 use quartermaster_mesh_proto::version::{ProgramVersion, Release};
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
@@ -96,7 +96,7 @@ pub(crate) async fn reported_releases(
 }
 
 async fn has_serve_of_0_6(state: &BrokerConnection) -> Result<bool, BrokerError> {
-    let request = encode(&UnheardRequest { modules: BTreeSet::new() });
+    let request = encode(&UnpolledMachinesRequest { modules: BTreeSet::new() });
     match timeout(SILENCE, state.client().request(SERVE_0_6, request.into())).await {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => Ok(false),

@@ -11,7 +11,7 @@ mod patch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::revision::SecretBatchId;
 use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
 use quartermaster_mesh_proto::transition::ChangeCause;
 
@@ -65,9 +65,9 @@ pub(crate) struct Change {
     /// machine.
     pub secrets: Vec<StagedSecret>,
     /// By module, the IDs of sets of secrets that the vault only puts into effect once this change is stored.
-    pub batches: BTreeMap<String, BatchId>,
+    pub batches: BTreeMap<String, SecretBatchId>,
     /// The same IDs by the names of their secrets.
-    pub secret_batches: BTreeMap<String, BatchId>,
+    pub secret_batches: BTreeMap<String, SecretBatchId>,
     /// The modules that get a secret for a group.
     pub group_secrets: BTreeSet<String>,
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
+use quartermaster_mesh_proto::revision::{MANIFEST, SecretBatchId};
 use quartermaster_mesh_proto::rollout::ShortDigest;
 
 use super::change::{Change, ModuleChange};
@@ -250,7 +250,7 @@ impl Operator {
     }
 
     /// Has the vault activate the batches that it has kept aside until this change was stored.
-    async fn activate(&self, batches: &BTreeMap<String, BatchId>) -> Result<(), MeshError> {
+    async fn activate(&self, batches: &BTreeMap<String, SecretBatchId>) -> Result<(), MeshError> {
         if batches.is_empty() {
             return Ok(());
         }

@@ -235,7 +235,7 @@ impl Operator {
         lists.extend(earlier.access.iter().map(|(_, signed)| signed.clone()));
         lists.push(self.broker.signed_access());
         for signed in &lists {
-            member_cache.offer_access(signed);
+            member_cache.merge_revocations_if_newer(signed);
         }
 
         let stored = members_with_join_times(state).await?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::revision::{BatchId, ModuleBatches, module_of};
+use quartermaster_mesh_proto::revision::{ModuleBatches, SecretBatchId, module_of};
 
 use super::record::{ModuleChanges, PreviousValues, StagedChange, StagedState, WriteIntent};
 use super::staging::{STAGED, record_row, staged_row};
@@ -67,7 +67,7 @@ pub(super) fn convert_changes(store: &mut SecretStore) -> Result<(), StorageErro
 fn staged_version(store: &SecretStore, name: &str) -> Result<u64, StorageError> {
     let change = store.highest_version_of(&[staged_row(name)]);
 
-    Ok(match store.get_json::<(u64, BatchId)>(&format!("{STAGED_IN}{name}"))? {
+    Ok(match store.get_json::<(u64, SecretBatchId)>(&format!("{STAGED_IN}{name}"))? {
         Some((noted, batch)) if noted == change => batch.0,
         _ => change,
     })

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::restore::ModuleHistory;
-use quartermaster_mesh_proto::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
+use quartermaster_mesh_proto::revision::{ActiveBatches, MAX_BATCHES, ModuleBatches, SecretBatchId};
 use serde::{Deserialize, Serialize};
 
 use super::SecretValue;
@@ -29,9 +29,9 @@ pub(super) struct ModuleChanges {
     /// The batches whose values machines get now.
     pub active: ActiveBatches,
     /// The batches that were activated, the latest first.
-    pub applied: Vec<BatchId>,
+    pub applied: Vec<SecretBatchId>,
     /// The oldest first. One that is never declared stays until newer ones displace it.
-    pub prepared: Vec<(BatchId, Vec<NewValue>)>,
+    pub prepared: Vec<(SecretBatchId, Vec<NewValue>)>,
     pub writing: Option<WriteIntent>,
     /// By name. The values are in rows of their own, because a rollout can have thousands.
     pub staged: BTreeMap<String, StagedChange>,
@@ -49,7 +49,7 @@ pub(super) struct NewValue {
     /// `None` deletes the name.
     pub value: Option<SecretValue>,
     /// Set if it is staged. Each machine switches to all values of this batch at once.
-    pub staged_in: Option<BatchId>,
+    pub staged_in: Option<SecretBatchId>,
 }
 
 /// What a store had before a change, by name.
@@ -61,7 +61,7 @@ pub(super) type PreviousValues = Vec<(String, Option<SecretValue>)>;
 pub(super) struct WriteIntent {
     pub values: Vec<NewValue>,
     /// The active batches afterwards, and the prepared ones that the values come from.
-    pub activation: Option<(ActiveBatches, Vec<BatchId>)>,
+    pub activation: Option<(ActiveBatches, Vec<SecretBatchId>)>,
     /// The sender starts the rollout of the staged values, together with a change of its own.
     pub is_held: bool,
     /// The vault has generated the values.
@@ -91,7 +91,7 @@ pub(super) enum StagedState {
 
 #[derive(Debug)]
 pub(super) enum ChangeEvent {
-    Prepare(BatchId, Vec<NewValue>),
+    Prepare(SecretBatchId, Vec<NewValue>),
     /// The values are to be written. No prepared value of the `named` secrets may overwrite them later.
     Begin {
         intent: WriteIntent,
@@ -101,7 +101,7 @@ pub(super) enum ChangeEvent {
     Activate {
         expected: ModuleBatches,
         active: ActiveBatches,
-        declared: Vec<BatchId>,
+        declared: Vec<SecretBatchId>,
     },
     /// This is what the store has before the write.
     Observed(PreviousValues),
@@ -122,8 +122,8 @@ pub(super) enum ChangeEvent {
 }
 
 /// It has at most 53 bits, so that any JSON reader can represent it as the version of a staged value.
-pub(crate) fn new_batch_id() -> BatchId {
-    BatchId(rand::random_range(1..1 << 53))
+pub(crate) fn new_batch_id() -> SecretBatchId {
+    SecretBatchId(rand::random_range(1..1 << 53))
 }
 
 impl StagedChange {
@@ -232,7 +232,7 @@ impl ModuleChanges {
         }
     }
 
-    fn activation(&self, active: ActiveBatches, declared: Vec<BatchId>) -> WriteIntent {
+    fn activation(&self, active: ActiveBatches, declared: Vec<SecretBatchId>) -> WriteIntent {
         let mut applied = Vec::new();
         let mut values = Vec::new();
 
@@ -252,7 +252,7 @@ impl ModuleChanges {
         let standing = if is_held { StagedState::Held(now.seconds()) } else { StagedState::Released };
         for NewValue { name, value, staged_in } in values {
             self.staged.remove(&name);
-            if let Some(BatchId(version)) = staged_in {
+            if let Some(SecretBatchId(version)) = staged_in {
                 self.staged.insert(name, StagedChange { version, is_deletion: value.is_none(), standing });
             } else {
                 self.withheld.remove(&name);

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use quartermaster_common::cli::out::say;
 
-use crate::config::{INITIALISED_FILE, PACKAGED_FILE};
+use crate::config::{PACKAGED_FILE, PROVISIONER_YAML};
 use crate::site::install::destination;
 
 /// Whether `check` should check this configuration from `init` instead of the service's. Prints a note if both may
@@ -25,7 +25,7 @@ pub(super) fn announce_and_choose_local(file: &Path) -> bool {
         let may_have_service = !matches!(packaged.try_exists(), Ok(false));
         if may_have_service {
             say(&format!(
-                "note: checking {INITIALISED_FILE}; to check the service's {PACKAGED_FILE}, run this command \
+                "note: checking {PROVISIONER_YAML}; to check the service's {PACKAGED_FILE}, run this command \
                  in another directory\n"
             ));
         }
@@ -49,7 +49,7 @@ pub(super) fn announce_and_choose_local(file: &Path) -> bool {
 pub(crate) fn note_if_generated_elsewhere(file: &Path) {
     if let Some(home) = file.parent().and_then(destination) {
         say(&format!(
-            "note: using {INITIALISED_FILE}, which was generated for {}; the files there may differ. If this \
+            "note: using {PROVISIONER_YAML}, which was generated for {}; the files there may differ. If this \
              directory has moved, run `quartermaster site apply`\n",
             home.display()
         ));

@@ -19,8 +19,8 @@ use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::config::INITIALISED_FILE;
-use crate::site::IMAGE_TOKEN;
+use crate::config::PROVISIONER_YAML;
+use crate::site::PROVISIONING_JWT_FILE;
 
 /// The directory for the sample server's TLS files.
 const SSLDIR: &str = "/etc/choria/ssl";
@@ -43,10 +43,10 @@ pub(super) enum SampleError {
 
 /// The claims of the site's provisioning.jwt, if this configuration is in a site directory that has one.
 pub(crate) fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleError> {
-    let Some(site) = yaml.ancestors().nth(2).filter(|_| yaml.ends_with(INITIALISED_FILE)) else {
+    let Some(site) = yaml.ancestors().nth(2).filter(|_| yaml.ends_with(PROVISIONER_YAML)) else {
         return Ok(None);
     };
-    let file = site.join(IMAGE_TOKEN);
+    let file = site.join(PROVISIONING_JWT_FILE);
 
     let claims = read_bytes(&file, SMALL_FILE).and_then(|bytes| {
         let text = decode(&bytes).map_err(io::Error::other)?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quartermaster_actors::host::{helper_root, roots_of_row};
+use quartermaster_actors::host::{helper_variable, variables_of_row};
 use quartermaster_actors::rules::Rules;
 use quartermaster_common::file::{DATA_FILE, read_text};
 use quartermaster_common::text::chain;
@@ -29,7 +29,7 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
         let mut input = read(file)?;
         // Steps refer to these directly, and not as fields of `server`.
         sample.extend(input.remove_entry("machine"));
-        sample.extend(input.remove("row").map_or_default(roots_of_row));
+        sample.extend(input.remove("row").map_or_default(variables_of_row));
         sample.insert("server".to_owned(), server_value(input, file)?);
     }
     if let Some(file) = &args.helper {
@@ -79,8 +79,8 @@ async fn values_from_rules(rules: &Rules, input: &HelperInput) -> Result<Members
         );
     }
 
-    let mut roots = rules.row_roots(input).await.map_err(|error| chain(&error))?;
-    roots.insert("helper".to_owned(), helper_root(&reply));
+    let mut roots = rules.row_variables(input).await.map_err(|error| chain(&error))?;
+    roots.insert("helper".to_owned(), helper_variable(&reply));
     Ok(roots)
 }
 

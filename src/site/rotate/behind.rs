@@ -72,11 +72,11 @@ pub(super) fn broker(
         Some(_) => goal.replaced_root.as_ref().is_some_and(|replaced| handshake.presents(replaced)),
     };
     let shortfall = if goal.brokers_must_accept_root && !handshake.accepts(root) {
-        format!("does not accept the {} CA", goal.side)
+        format!("does not accept the {} CA", goal.key_side)
     } else if goal.brokers_must_present_root && has_wrong_certificate {
-        format!("has no certificate from the {} CA", goal.side)
+        format!("has no certificate from the {} CA", goal.key_side)
     } else if accepts_retired {
-        format!("still accepts the {} CA", goal.side.other())
+        format!("still accepts the {} CA", goal.key_side.other())
     } else {
         return None;
     };
@@ -142,7 +142,7 @@ fn instance_shortfall(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
     if goal.login_signer.is_some() && own.login_signer != goal.login_signer {
         return Some(format!(
             "has no certificate from the {} CA; install the current provisioner/ files",
-            goal.side
+            goal.key_side
         ));
     }
     key_shortfall(goal, &own.keys)
@@ -155,13 +155,13 @@ fn key_shortfall(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     let trusts = |pem: &String| root_fingerprints(pem).iter().any(|root| roots.contains(root));
 
     if goal.root.as_ref().is_some_and(|root| !trusts(root)) {
-        Some(format!("does not trust the {} CA", goal.side))
+        Some(format!("does not trust the {} CA", goal.key_side))
     } else if goal.signer.is_some() && keys.signer != goal.signer {
-        Some(format!("does not use the {} signing key", goal.side))
+        Some(format!("does not use the {} signing key", goal.key_side))
     } else if goal.retired_root.as_ref().is_some_and(trusts) {
-        Some(format!("still trusts the {} CA", goal.side.other()))
+        Some(format!("still trusts the {} CA", goal.key_side.other()))
     } else if goal.token.is_some() && keys.token != goal.token {
-        Some(format!("has not been provisioned with the {} provisioning.jwt", goal.side))
+        Some(format!("has not been provisioned with the {} provisioning.jwt", goal.key_side))
     } else {
         None
     }
@@ -188,7 +188,7 @@ pub(super) fn servers(goal: &PhaseGoal, reported: &ReportedKeys) -> Vec<Behind> 
 
         let why = format!(
             "is waiting in provisioning mode; copy the {} provisioning.jwt to it and restart Choria",
-            goal.side
+            goal.key_side
         );
         behind.extend(waiting.into_iter().map(|name| Behind::new(MemberKind::Server, name, &why)));
     }

@@ -14,7 +14,7 @@ use quartermaster_providers::steps::{
 };
 
 use super::{CheckedServer, PreflightBatch, Problem};
-use crate::host::step_roots::{helper_root, root_types};
+use crate::host::step_roots::{helper_variable, root_types};
 use crate::model::conditions::ConditionKind;
 use crate::model::{PartChange, PreflightReason as Reason};
 use crate::rules::needs_inventory_rpc;
@@ -93,7 +93,8 @@ impl PreflightBatch<'_> {
 
         let needs_row = server.reply.is_some() && paths("row").next().is_some();
         if needs_row && let Some(rules) = &self.rules {
-            let row = rules.row_roots(&input).await.map_err(|failure| server.note_rules_failure(failure))?;
+            let row =
+                rules.row_variables(&input).await.map_err(|failure| server.note_rules_failure(failure))?;
             roots.extend(row.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
         }
         Ok(roots)
@@ -113,7 +114,7 @@ pub(in crate::preflight) fn read_facts<'a>(steps: impl IntoIterator<Item = &'a K
 
 /// The root `helper`. Its key and certificate are unknown, because a dry run may leave them out.
 fn unsigned_reply(reply: &HelperReply) -> PartialValue {
-    let Value::Object(fields) = helper_root(reply) else { return PartialValue::Unknown(Type::Any) };
+    let Value::Object(fields) = helper_variable(reply) else { return PartialValue::Unknown(Type::Any) };
     let mut fields: Roots =
         fields.into_iter().map(|(name, value)| (name, PartialValue::Known(value))).collect();
     fields.extend(["key", "certificate"].map(|name| (name.to_owned(), PartialValue::Unknown(Type::String))));

@@ -415,8 +415,7 @@ impl BenchRun<'_> {
         let end = Instant::now() + self.setting.timeout;
         let mut ticks = tokio::time::interval(SAMPLE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut lone: Option<FleetOutput> = None;
-        let mut all_back_at: Option<Instant> = None;
+        let (mut lone, mut all_back_at): (Option<FleetOutput>, Option<Instant>) = (None, None);
         let mut most_waiting = 0;
         loop {
             tokio::select! {

@@ -19,7 +19,7 @@ use quartermaster_mesh_proto::value::{Json, ValueError};
 use quartermaster_mesh_proto::vault::SecretName;
 
 pub use self::consumers::Consumers;
-pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
+pub use self::state::{ConsumerRef, StoredValue, ValueSources, ValueState};
 use crate::check::{
     CheckError, ContentSource, NeededValue, ParsedTemplate, PlaceholderOrigin, Prepared, ValueFault,
 };
@@ -45,7 +45,7 @@ pub enum Incomplete {
 /// Everything that is known to render the files of a module.
 pub struct Values<'a> {
     pub plan: &'a Plan,
-    pub registry: RegistryView,
+    pub registry: ValueSources,
     pub found: BTreeMap<NeededValue, ValueState>,
 }
 
@@ -128,7 +128,7 @@ impl Values<'_> {
                     self.plan.placement.get(kind).is_none_or(|values| !values.contains_key(name))
                 }
                 PlaceholderOrigin::Bound(want, key) => match self.found.get(want) {
-                    Some(ValueState::Here(StoredValue::Bound(served))) => served.get(key).is_none(),
+                    Some(ValueState::Available(StoredValue::Bound(served))) => served.get(key).is_none(),
                     _ => false,
                 },
                 PlaceholderOrigin::Needed(_) => false,
@@ -169,10 +169,10 @@ impl Values<'_> {
             Some(ValueState::Unproven(reason)) => {
                 blockers.add_refusal(format!("{kind} {name}: {reason}"), None);
             }
-            Some(ValueState::Here(StoredValue::Consumers(consumers))) => {
+            Some(ValueState::Available(StoredValue::Consumers(consumers))) => {
                 self.check_credentials(&name, consumers, blockers);
             }
-            Some(ValueState::Here(_)) => {}
+            Some(ValueState::Available(_)) => {}
         }
     }
 
@@ -189,7 +189,7 @@ impl Values<'_> {
                 Some(ValueState::Unproven(why)) => {
                     blockers.add_refusal(format!("consumers {provision}: {why}"), None);
                 }
-                Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
+                Some(ValueState::Missing(_) | ValueState::Available(_) | ValueState::Refused { .. }) => {}
             }
         }
     }
@@ -213,7 +213,7 @@ impl Values<'_> {
         match rendered {
             // The file has no template, and consists of one secret.
             ContentSource::Value(want) => Ok(match self.found.get(want) {
-                Some(ValueState::Here(StoredValue::Secret(value))) => value.as_bytes().to_vec(),
+                Some(ValueState::Available(StoredValue::Secret(value))) => value.as_bytes().to_vec(),
                 _ => Vec::new(),
             }),
             ContentSource::Template(source, origins) => {
@@ -268,7 +268,7 @@ impl Values<'_> {
         };
 
         // Callers make sure that only values with a default are missing.
-        let Some(ValueState::Here(value)) = self.found.get(want) else { return Ok(Value::default()) };
+        let Some(ValueState::Available(value)) = self.found.get(want) else { return Ok(Value::default()) };
         match value {
             StoredValue::Json(value) => Value::stored(value),
             StoredValue::Bound(served) => stored(served.get(key)),
@@ -289,7 +289,7 @@ impl Values<'_> {
     /// Returns the credential of a consumer, or the reason why the consumer is left out of the list.
     fn credential(&self, name: SecretName) -> Result<&str, String> {
         match self.found.get(&NeededValue::Vault(name)) {
-            Some(ValueState::Here(StoredValue::Secret(value))) => std::str::from_utf8(value.as_bytes())
+            Some(ValueState::Available(StoredValue::Secret(value))) => std::str::from_utf8(value.as_bytes())
                 .map_err(|_| {
                     "the consumer's credential is not UTF-8 \
                     text"

@@ -18,13 +18,13 @@ use crate::template::Value;
 
 /// The registry, as far as it is known.
 #[derive(Debug, Clone, Default)]
-pub struct RegistryView {
+pub struct ValueSources {
     /// Set while the registry isn't known.
     pub unknown: Option<MissingReason>,
     pub entries: Arc<BTreeMap<Kind, RegistryEntry>>,
 }
 
-impl RegistryView {
+impl ValueSources {
     pub fn unknown(why: MissingReason) -> Self {
         Self { unknown: Some(why), entries: Arc::default() }
     }
@@ -39,7 +39,7 @@ impl RegistryView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ValueState {
     Missing(MissingReason),
-    Here(StoredValue),
+    Available(StoredValue),
     /// The vault or the provider refused to give it.
     Refused {
         reason: String,

@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::pem::{Block, PemError, all_blocks, find_block, write_block};
 use super::trust::signature::has_signed;
 
-/// The label of PEM blocks.
+/// The label of a certificate's PEM block.
 pub const CERTIFICATE: &str = "CERTIFICATE";
 /// Maximum number of certificates in a chain, without its root.
 const MAX_CHAIN: usize = 8;

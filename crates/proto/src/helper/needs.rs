@@ -269,15 +269,15 @@ impl<'a> ReplyChecker<'a> {
     }
 
     /// In an unknown network, the problem is only a warning.
-    fn refuse_if_network_known(&mut self, problem: String) {
+    fn error_if_trust_known_else_warn(&mut self, problem: String) {
         let is_known = self.network.trust != NetworkTrust::Unknown;
         if is_known { &mut self.problems.errors } else { &mut self.problems.warnings }.push(problem);
     }
 
     /// Other brokers may have another CA or issuer, so there the problem is only a warning.
-    fn refuse_on_own_brokers(&mut self, problem: String) {
+    fn error_if_our_network_else_warn(&mut self, problem: String) {
         if self.certainties.joins_network || self.network.trust == NetworkTrust::Unknown {
-            self.refuse_if_network_known(problem);
+            self.error_if_trust_known_else_warn(problem);
         } else {
             self.warn(format!("{problem} (ignore this if the server is meant for another network)"));
         }
@@ -314,7 +314,7 @@ impl<'a> ReplyChecker<'a> {
                  provisioning mode after every restart"
             );
             if self.certainties.provisions_by_default {
-                self.report_setting(PROVISION, Self::refuse_if_network_known, problem);
+                self.report_setting(PROVISION, Self::error_if_trust_known_else_warn, problem);
             } else {
                 self.warn(problem);
             }
@@ -330,7 +330,7 @@ impl<'a> ReplyChecker<'a> {
                     "`configuration` has no `{BROKERS}`, and the server ignores `{SRV_DOMAIN}` because `{USE_SRV}` \
                      is off: set it to \"true\""
                 );
-                return self.report_setting(BROKERS, Self::refuse_if_network_known, problem);
+                return self.report_setting(BROKERS, Self::error_if_trust_known_else_warn, problem);
             }
             if has_domain || !self.network.lists_brokers {
                 return;
@@ -341,7 +341,7 @@ impl<'a> ReplyChecker<'a> {
                 self.warn(format!("{problem} finds a broker if its domain has SRV records"));
             } else {
                 let problem = format!("{problem} tries Choria's default broker, `puppet`");
-                self.report_setting(BROKERS, Self::refuse_on_own_brokers, problem);
+                self.report_setting(BROKERS, Self::error_if_our_network_else_warn, problem);
             };
         };
 
@@ -411,7 +411,7 @@ impl<'a> ReplyChecker<'a> {
             .map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", bounded_for_message(provider)));
         self.report_setting(
             PROVIDER,
-            Self::refuse_on_own_brokers,
+            Self::error_if_our_network_else_warn,
             format!("`{PROVIDER}` is {found}, but must be {wanted}"),
         );
         // On the brokers of another network it may be right, so the other checks still apply.
@@ -429,7 +429,7 @@ impl<'a> ReplyChecker<'a> {
         let has_request_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_request_signer) {
-            self.refuse_if_network_known(format!(
+            self.error_if_trust_known_else_warn(format!(
                 "`{CLIENT_ANONYMOUS}` is a client setting that makes the server exit: remove it"
             ));
         }
@@ -440,7 +440,7 @@ impl<'a> ReplyChecker<'a> {
             Some("choria") => self.check_token(),
             Some("file" | "puppet") | None if self.is_on(SERVER_ANONYMOUS) => {
                 if self.server.token_folder.is_none() {
-                    self.refuse_if_network_known(format!(
+                    self.error_if_trust_known_else_warn(format!(
                         "`{SERVER_ANONYMOUS}` needs a token, but `features.ed25519` is off"
                     ));
                 }
@@ -457,11 +457,11 @@ impl<'a> ReplyChecker<'a> {
                 let problem = format!(
                     "set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"
                 );
-                self.report_setting(PROVIDER, Self::refuse_if_network_known, problem);
+                self.report_setting(PROVIDER, Self::error_if_trust_known_else_warn, problem);
             }
             Some("pkcs11" | "certmanager") => {}
             Some(other) => {
-                self.refuse_if_network_known(format!(
+                self.error_if_trust_known_else_warn(format!(
                     "`{PROVIDER}` is `{}`, which is not a Choria security provider",
                     bounded_for_message(other)
                 ));
@@ -473,7 +473,7 @@ impl<'a> ReplyChecker<'a> {
 
     fn check_token(&mut self) {
         let Some(folder) = self.server.token_folder else {
-            return self.refuse_if_network_known(
+            return self.error_if_trust_known_else_warn(
                 "the security provider `choria` needs a token, but `features.ed25519` is off".to_owned(),
             );
         };
@@ -486,13 +486,13 @@ impl<'a> ReplyChecker<'a> {
                      `ed25519_pubkey.directory` in the helper's input",
                     bounded_for_message(folder)
                 );
-                self.report_setting(&key, Self::refuse_if_network_known, problem);
+                self.report_setting(&key, Self::error_if_trust_known_else_warn, problem);
             }
         }
 
         let other = CONFLICTING_TOKEN_SETTINGS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
-            self.refuse_if_network_known(format!(
+            self.error_if_trust_known_else_warn(format!(
                 "remove `{key}`: the server exits if it is used with the security provider `choria`"
             ));
         }
@@ -501,10 +501,10 @@ impl<'a> ReplyChecker<'a> {
             (None, None) => {
                 let problem =
                     format!("the server exits unless `{ISSUERS}` and the issuer's public key are set");
-                self.report_setting(ISSUERS, Self::refuse_if_network_known, problem);
+                self.report_setting(ISSUERS, Self::error_if_trust_known_else_warn, problem);
             }
             (Some(_), Some(_)) => {
-                self.refuse_if_network_known(format!(
+                self.error_if_trust_known_else_warn(format!(
                     "the server exits if both `{ISSUERS}` and `{TRUSTED_SIGNERS}` are set"
                 ));
             }
@@ -527,10 +527,10 @@ impl<'a> ReplyChecker<'a> {
             match (self.setting(&key).map(hex::decode), expected) {
                 (None | Some(Err(_)), _) => {
                     let problem = format!("the server exits unless `{key}` is set to a hex-encoded public key");
-                    self.report_setting(&key, Self::refuse_if_network_known, problem);
+                    self.report_setting(&key, Self::error_if_trust_known_else_warn, problem);
                 }
                 (Some(Ok(found)), Some(expected)) if Some(name) == organisation && found != expected => self
-                    .refuse_on_own_brokers(format!(
+                    .error_if_our_network_else_warn(format!(
                         "`{key}` must be the public key of this network's issuer, {}, or the server refuses all \
                          requests",
                         hex::encode(expected)
@@ -554,13 +554,13 @@ impl<'a> ReplyChecker<'a> {
         }
 
         if !comma_separated(names).any(|name| name == organisation) {
-            self.refuse_on_own_brokers(format!(
+            self.error_if_our_network_else_warn(format!(
                 "`{ISSUERS}` must include `{}`, or the server refuses all requests",
                 bounded_for_message(organisation)
             ));
         }
         if of_token != organisation {
-            self.refuse_on_own_brokers(format!(
+            self.error_if_our_network_else_warn(format!(
                 "`server_claims.ou` must be `{}`, or the broker refuses the token",
                 bounded_for_message(organisation)
             ));
@@ -586,7 +586,7 @@ impl<'a> ReplyChecker<'a> {
                 bounded_for_message(name)
             );
             if joined.is_empty() {
-                return self.refuse_if_network_known(problem);
+                return self.error_if_trust_known_else_warn(problem);
             }
             self.warn(problem);
         }

@@ -97,18 +97,18 @@ impl Module {
         let mut other_digests = vec![Some(ShortDigest::from(&assigned.digest))];
         for (want, state) in found {
             match (want, state) {
-                (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
+                (NeededValue::Vault(name @ SecretName::Own { .. }), ValueState::Available(value)) => {
                     secrets.insert(name.to_string(), value_digest(key, value));
                 }
                 // The rollback of a secret's first value leads back to its absence.
                 (NeededValue::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
-                (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
+                (NeededValue::Collection(name), ValueState::Available(StoredValue::Items(texts))) => {
                     // The module's own items follow from its other inputs.
                     for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
                         contributions.entry(module.clone()).or_default().push((name, text));
                     }
                 }
-                (_, ValueState::Here(value)) => other_digests.push(Some(value_digest(key, value))),
+                (_, ValueState::Available(value)) => other_digests.push(Some(value_digest(key, value))),
                 _ => other_digests.push(None),
             }
         }

@@ -16,7 +16,7 @@ use super::{Blocked, Module};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::seen::RenderedRevision;
 use crate::client::OwnAssignment;
-use crate::client::lookup::{RegistryView, ValueState};
+use crate::client::lookup::{ValueSources, ValueState};
 use crate::client::revision::{MissingPart, Requested, is_part_of_revision};
 use crate::client::service::ModuleState;
 
@@ -29,7 +29,7 @@ impl Module {
         &mut self,
         assigned: &OwnAssignment,
         wants: &BTreeSet<NeededValue>,
-    ) -> (RegistryView, BTreeMap<NeededValue, ValueState>) {
+    ) -> (ValueSources, BTreeMap<NeededValue, ValueState>) {
         let began = self.node.timers.now().mono;
         let mut retry_at = began + RetryDelays::NO_ANSWER.delay(0);
         let mut retries = 0_u32;

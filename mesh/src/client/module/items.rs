@@ -79,7 +79,8 @@ impl Module {
         }
 
         for (want, value) in &mut values.found {
-            let (NeededValue::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value)
+            let (NeededValue::Collection(name), ValueState::Available(StoredValue::Items(texts))) =
+                (want, value)
             else {
                 continue;
             };

@@ -44,7 +44,7 @@ impl TestRequests {
             match effect {
                 SecretEffect::Ask(name, revision) => self.asked.push(format!("{name}@{revision}")),
                 SecretEffect::Tell(name, found) => self.told.push(match found {
-                    ValueState::Here(StoredValue::Secret(value)) => {
+                    ValueState::Available(StoredValue::Secret(value)) => {
                         format!("{name}={}", String::from_utf8_lossy(value.as_bytes()))
                     }
                     ValueState::Missing(why) => format!("{name} {}", why.name()),
@@ -53,7 +53,7 @@ impl TestRequests {
                         format!("{name} refused {reason} until {}", at.seconds())
                     }
                     ValueState::Unproven(reason) => format!("{name} unproven {reason}"),
-                    other @ ValueState::Here(_) => panic!("{other:?}"),
+                    other @ ValueState::Available(_) => panic!("{other:?}"),
                 }),
                 SecretEffect::Older { .. } | SecretEffect::Lost(_) => self.older += 1,
                 SecretEffect::Use(..) => {}
@@ -109,7 +109,7 @@ fn a_value_is_asked_for_once_a_run() {
     drive.handle(SecretEvent::Reconnected);
     drive.pass(Duration::from_hours(1));
     drive.check(&[], &[]);
-    assert!(matches!(drive.requests.known(&A.parse().unwrap()), Some(ValueState::Here(_))));
+    assert!(matches!(drive.requests.known(&A.parse().unwrap()), Some(ValueState::Available(_))));
 }
 
 #[test]

@@ -235,7 +235,7 @@ fn has_current_items(node: &Node, state: &NodeState, module: &str) -> bool {
 
     wants.all(|want| {
         let NeededValue::Collection(name) = want else { return true };
-        let ValueState::Here(StoredValue::Items(texts)) = state.find(module, want) else { return true };
+        let ValueState::Available(StoredValue::Items(texts)) = state.find(module, want) else { return true };
         node.records().is_current(name, &texts)
     })
 }

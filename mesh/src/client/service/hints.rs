@@ -13,7 +13,7 @@ use quartermaster_mesh_render::check::{find_provision_and_key, secret_of};
 
 use super::status::ModuleStatus;
 use crate::client::Node;
-use crate::client::lookup::RegistryView;
+use crate::client::lookup::ValueSources;
 
 /// Adds where the missing values were looked for, and similar names that exist.
 pub(super) fn explain(node: &Node, module: &str, status: &mut ModuleStatus) {
@@ -40,7 +40,7 @@ struct HintContext<'a> {
     node: &'a str,
     module: &'a str,
     plan: &'a Plan,
-    registry: &'a RegistryView,
+    registry: &'a ValueSources,
     /// Names of the config values that the module has.
     config: Vec<String>,
 }
@@ -122,7 +122,7 @@ mod tests {
         let (assignment, _) = read_assignment("web1.forge", PLAN.as_bytes()).unwrap();
         let entries: BTreeMap<_, _> =
             RegistryEntry::defaults(None).into_iter().map(|entry| (entry.kind, entry)).collect();
-        let registry = RegistryView { unknown: None, entries: Arc::new(entries) };
+        let registry = ValueSources { unknown: None, entries: Arc::new(entries) };
         let context = HintContext {
             node: "web1",
             module: "forge",

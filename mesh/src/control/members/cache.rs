@@ -102,7 +102,7 @@ impl MemberCache {
         for (_, record) in records {
             match record {
                 Line::Member(member) => drop(member_cache.offer(member)),
-                Line::Access(signed) => member_cache.offer_access(signed),
+                Line::Access(signed) => member_cache.merge_revocations_if_newer(signed),
                 Line::Forgotten(node) => member_cache.forget(node),
             }
         }
@@ -212,7 +212,7 @@ impl MemberCache {
 
     /// Keeps a list of revoked keys if the controller has signed it, and no known list
     /// [covers](super::AccessList::covers) it.
-    pub(crate) fn offer_access(&mut self, signed: &SignedText) {
+    pub(crate) fn merge_revocations_if_newer(&mut self, signed: &SignedText) {
         let Some(access) = Access::open(signed, &self.pins) else { return };
         let now = now().seconds();
         if self.access.iter().any(|(known, _)| known.list.covers(&access.list, now)) {

@@ -19,7 +19,7 @@ use quartermaster_mesh_proto::esc;
 use quartermaster_mesh_proto::join::{JoinRequest, MeshMember};
 use quartermaster_mesh_proto::key::{self, MEMBERS};
 use quartermaster_mesh_proto::message::decode;
-pub(crate) use write_back::{restore_access, restore_member};
+pub(crate) use write_back::{restore_member, restore_revocations};
 
 use crate::broker::BrokerConnection;
 use crate::broker::auth::Connections;

@@ -55,7 +55,7 @@ fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
 
 /// Stores the lists of revoked keys that the broker's list doesn't cover. `needed_lists` is called with the
 /// broker's list, and returns the newest first.
-pub(crate) async fn restore_access(
+pub(crate) async fn restore_revocations(
     state: &BrokerConnection,
     needed_lists: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
 ) -> Result<(), MeshError> {

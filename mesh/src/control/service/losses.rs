@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use quartermaster_mesh_proto::key::{SERVE_LOSSES, UNHEARD, VAULT_SERVICE};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::restore::{
-    APPLY_NOW, LossesAnswer, LossesRequest, UnheardReply, UnheardRequest,
+    APPLY_NOW, LossesAnswer, LossesRequest, UnpolledMachinesReply, UnpolledMachinesRequest,
 };
 use quartermaster_proto::choria::subject::is_inbox;
 
@@ -21,7 +21,7 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
 /// Number of machines in a reply. With more, the command asks all machines.
-const MAX_UNHEARD: usize = 2_000;
+const MAX_UNPOLLED: usize = 2_000;
 /// Number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;
 
@@ -51,11 +51,11 @@ impl HeardMachines {
         }
     }
 
-    fn unheard(&self, epoch: RestoreEpoch, mut nodes: BTreeSet<String>) -> UnheardReply {
+    fn unheard(&self, epoch: RestoreEpoch, mut nodes: BTreeSet<String>) -> UnpolledMachinesReply {
         if self.epoch == epoch {
             nodes.retain(|node| !self.names.contains(node));
         }
-        UnheardReply { machines: (nodes.len() <= MAX_UNHEARD).then_some(nodes) }
+        UnpolledMachinesReply { machines: (nodes.len() <= MAX_UNPOLLED).then_some(nodes) }
     }
 }
 
@@ -135,7 +135,7 @@ impl Service {
     async fn answer_unheard_request(&self, request: Message) -> Result<(), MeshError> {
         // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = request.reply.filter(|reply| is_inbox(reply)) else { return Ok(()) };
-        let UnheardRequest { modules } = decode(&request.payload)?;
+        let UnpolledMachinesRequest { modules } = decode(&request.payload)?;
 
         // Loading writes back what only the broker has lost, so that the command doesn't mistake it for a
         // loss.

@@ -28,7 +28,7 @@ use crate::broker::auth::unverified_claims;
 use crate::broker::entries::get;
 use crate::broker::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::control::members::{
-    ACCESS, account_jwts, mark_removed, member_key, restore_access, restore_member, send_accounts,
+    ACCESS, account_jwts, mark_removed, member_key, restore_member, restore_revocations, send_accounts,
 };
 use crate::control::state::removed_machines;
 use crate::error::MeshError;
@@ -138,7 +138,7 @@ impl Service {
     async fn note_entry(&self, entry: StreamEntry, is_snapshot: bool) -> Result<Option<String>, MeshError> {
         let state = &self.connections.state;
         if entry.subject == kv_subject(MEMBERS, ACCESS) && !is_snapshot {
-            self.restore_access().await?;
+            self.restore_revocations().await?;
         }
 
         let Some(node) = entry.subject.strip_prefix(&kv_subject(MEMBERS, "member.")).and_then(unesc) else {
@@ -177,11 +177,11 @@ impl Service {
         }
     }
 
-    async fn restore_access(&self) -> Result<(), MeshError> {
-        restore_access(&self.connections.state, |stored| {
+    async fn restore_revocations(&self) -> Result<(), MeshError> {
+        restore_revocations(&self.connections.state, |stored| {
             let mut member_cache = self.member_cache();
             if let Some(stored) = stored {
-                member_cache.offer_access(stored);
+                member_cache.merge_revocations_if_newer(stored);
             }
             member_cache.access.clone()
         })
@@ -190,10 +190,10 @@ impl Service {
 
     /// Gives the broker the revoked keys and all members except the `in_sync`.
     async fn write_back(&self, in_sync: &BTreeSet<String>) -> Result<(), MeshError> {
-        self.restore_access().await?;
+        self.restore_revocations().await?;
 
-        let has_access = !self.member_cache().access.is_empty();
-        if has_access && let Some(system) = &self.system {
+        let has_revocations = !self.member_cache().access.is_empty();
+        if has_revocations && let Some(system) = &self.system {
             self.send_accounts_if_outdated(system).await?;
         }
 
@@ -323,7 +323,7 @@ impl Service {
             self.connections.ask_vault(ServiceRequest::ListKept(after.clone())).await?
         {
             for signed in &access {
-                self.member_cache().offer_access(signed);
+                self.member_cache().merge_revocations_if_newer(signed);
             }
 
             // Only a record with an operator's signature or a valid proof of its name is believed.
@@ -346,7 +346,7 @@ impl Service {
             }
         }
 
-        self.restore_access().await
+        self.restore_revocations().await
     }
 
     /// Returns true if the vault has accepted it.

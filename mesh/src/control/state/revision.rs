@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
-use quartermaster_mesh_proto::revision::{AssignmentScope, BatchId, MAX_BATCHES};
+use quartermaster_mesh_proto::revision::{AssignmentScope, MAX_BATCHES, SecretBatchId};
 use quartermaster_mesh_proto::rollout::{RolloutPolicy, ShortDigest, StagedSecret};
 use quartermaster_mesh_proto::{FieldError, key};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ pub(crate) struct Revision {
     pub machines: BTreeMap<String, Arc<Inputs>>,
     /// Identifies the last batch of secrets that were set together with other inputs.
     #[serde(default)]
-    pub batch: BatchId,
+    pub batch: SecretBatchId,
 }
 
 impl Revision {
@@ -104,7 +104,7 @@ pub(crate) struct ModuleRevisions {
     pub former_groups: Groups,
     /// The latest batches that were declared, the oldest first. The vault may still have to apply them.
     #[serde(default)]
-    pub batches: Vec<BatchId>,
+    pub batches: Vec<SecretBatchId>,
     /// A secret was set for a group, so a change of groups waits for a rollout.
     #[serde(default)]
     pub has_group_secrets: bool,
@@ -113,7 +113,7 @@ pub(crate) struct ModuleRevisions {
     pub changes: Vec<u64>,
     /// The last of the `batches` that has set each secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secret_batches: BTreeMap<String, BatchId>,
+    pub secret_batches: BTreeMap<String, SecretBatchId>,
     /// The rollout from `base` is linked to others, so machines without a policy wait for their turn too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_linked: bool,
@@ -131,7 +131,7 @@ impl ModuleRevisions {
     }
 
     /// Gives the target a batch, and the other revision too unless a rollout begins with it.
-    pub(crate) fn add_batch(&mut self, batch: BatchId, is_rolled_out: bool) {
+    pub(crate) fn add_batch(&mut self, batch: SecretBatchId, is_rolled_out: bool) {
         self.target.batch = batch;
         if !is_rolled_out && let Some(base) = &mut self.base {
             base.batch = batch;
@@ -142,7 +142,7 @@ impl ModuleRevisions {
     }
 
     /// Records which secrets the latest batches have set. `secrets` may have those of other modules.
-    pub(crate) fn add_secrets(&mut self, secrets: &BTreeMap<String, BatchId>) {
+    pub(crate) fn add_secrets(&mut self, secrets: &BTreeMap<String, SecretBatchId>) {
         let of_module = secrets.iter().filter(|(_, batch)| self.batches.contains(batch));
         self.secret_batches.extend(of_module.map(|(name, batch)| (name.clone(), *batch)));
         self.secret_batches.retain(|_, batch| self.batches.contains(batch));

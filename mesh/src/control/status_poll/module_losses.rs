@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_mesh_proto::key::UNHEARD;
 use quartermaster_mesh_proto::plan::Plan;
-use quartermaster_mesh_proto::restore::{ModuleLoss, UnheardReply, UnheardRequest, UsedSecret, UsedVersions};
+use quartermaster_mesh_proto::restore::{
+    ModuleLoss, UnpolledMachinesReply, UnpolledMachinesRequest, UsedSecret, UsedVersions,
+};
 use quartermaster_mesh_proto::revision::module_of;
 
 use super::restored::find_lost;
@@ -96,7 +98,7 @@ async fn current_record(
 
 /// `None` if the command has to ask all machines.
 async fn ask_for_unheard(connections: &Connections, modules: &BTreeSet<String>) -> Option<BTreeSet<String>> {
-    let asked = UnheardRequest { modules: modules.clone() };
-    let reply = request::<UnheardReply>(&connections.state, UNHEARD, &asked).await;
+    let asked = UnpolledMachinesRequest { modules: modules.clone() };
+    let reply = request::<UnpolledMachinesReply>(&connections.state, UNHEARD, &asked).await;
     reply.or_log("ask `serve` which machines have not answered a status poll")?.machines
 }

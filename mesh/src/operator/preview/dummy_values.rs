@@ -19,7 +19,7 @@ use quartermaster_mesh_render::check::{CheckError, ContentSource, NeededValue, P
 use quartermaster_mesh_render::encoding::{Encoding, lossless};
 use quartermaster_mesh_render::managed::{self, FileClaims};
 use quartermaster_mesh_render::render::{
-    ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values,
+    ConsumerRef, Skipped, StoredValue, ValueSources, ValueState, Values,
 };
 use quartermaster_mesh_render::template::{Placeholder, Value};
 
@@ -166,7 +166,7 @@ impl KnownValues<'_> {
 impl RenderAttempt<'_> {
     fn missing_in_branch<'s>(&self, source: &'s ContentSource) -> Option<&'s Placeholder> {
         let values =
-            Values { plan: &self.plan, registry: RegistryView::default(), found: self.found.clone() };
+            Values { plan: &self.plan, registry: ValueSources::default(), found: self.found.clone() };
         values.missing_in_branch(source)
     }
 
@@ -217,7 +217,7 @@ impl RenderAttempt<'_> {
                 StoredValue::Consumers(consumers)
             }
         };
-        self.found.insert(needed.clone(), ValueState::Here(value));
+        self.found.insert(needed.clone(), ValueState::Available(value));
     }
 
     /// Records a value that nobody has set and returns its dummy value, unless the template has a default.
@@ -231,13 +231,13 @@ impl RenderAttempt<'_> {
 
     fn add_secret(&mut self, needed: NeededValue, name: &str) {
         let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes());
-        self.found.insert(needed, ValueState::Here(StoredValue::Secret(value)));
+        self.found.insert(needed, ValueState::Available(StoredValue::Secret(value)));
     }
 
     /// Adds a dummy value for one of the values that a provider serves.
     fn add_bound(&mut self, needed: &NeededValue, key: &str, name: String) {
         let mut served = match self.found.remove(needed) {
-            Some(ValueState::Here(StoredValue::Bound(served))) => served,
+            Some(ValueState::Available(StoredValue::Bound(served))) => served,
             _ => Served { known_as: None, user: None, values: BTreeMap::new() },
         };
 
@@ -249,7 +249,7 @@ impl RenderAttempt<'_> {
                 served.values.insert(key.to_owned(), value);
             }
         }
-        self.found.insert(needed.clone(), ValueState::Here(StoredValue::Bound(served)));
+        self.found.insert(needed.clone(), ValueState::Available(StoredValue::Bound(served)));
     }
 
     /// Makes the token for a value. It depends only on the name, so that it is the same before and after a
@@ -271,7 +271,7 @@ impl RenderAttempt<'_> {
         computed: &Computations,
     ) -> PreviewText {
         let found = std::mem::take(&mut self.found);
-        let values = Values { plan: &self.plan, registry: RegistryView::default(), found };
+        let values = Values { plan: &self.plan, registry: ValueSources::default(), found };
         let rendered = match destination {
             Destination::Item(collection) => values.render_item(collection, source).map(String::into_bytes),
             Destination::File(write) => values.render(source, &mut Skipped::new()).and_then(|content| {

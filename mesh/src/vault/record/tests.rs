@@ -4,7 +4,7 @@ const NOW: WallClock = WallClock::from_seconds(1_000);
 
 fn new(name: &str, staged_in: Option<u64>) -> NewValue {
     let value = Some(SecretValue::new(b"new".to_vec()));
-    NewValue { name: name.to_owned(), value, staged_in: staged_in.map(BatchId) }
+    NewValue { name: name.to_owned(), value, staged_in: staged_in.map(SecretBatchId) }
 }
 
 fn names(list: &[&str]) -> BTreeSet<String> {
@@ -21,7 +21,7 @@ fn play(events: impl IntoIterator<Item = ChangeEvent>) -> ModuleChanges {
 }
 
 fn activate(record: &ModuleChanges, declared: &[u64]) -> ChangeEvent {
-    let declared: Vec<_> = declared.iter().copied().map(BatchId).collect();
+    let declared: Vec<_> = declared.iter().copied().map(SecretBatchId).collect();
     let active = ActiveBatches { target: *declared.last().unwrap(), ..ActiveBatches::default() };
     ChangeEvent::Activate { expected: record.batches(), active, declared }
 }
@@ -66,7 +66,8 @@ fn hold_ends_with_a_release_or_after_half_a_minute() {
 #[test]
 fn only_declared_batches_are_written_in_their_order() {
     let batches = [(1, "a"), (2, "b"), (3, "c")];
-    let record = play(batches.map(|(id, name)| ChangeEvent::Prepare(BatchId(id), vec![new(name, None)])));
+    let record =
+        play(batches.map(|(id, name)| ChangeEvent::Prepare(SecretBatchId(id), vec![new(name, None)])));
 
     let outdated = activate(&ModuleChanges::default(), &[1]);
     assert_eq!(record.clone().next(outdated, NOW), record);
@@ -76,12 +77,12 @@ fn only_declared_batches_are_written_in_their_order() {
     assert_eq!(begun.batches(), record.batches());
 
     let batches = begun.next(ChangeEvent::Written, NOW).batches();
-    assert_eq!((batches.active.target, batches.prepared), (BatchId(1), vec![BatchId(2)]));
+    assert_eq!((batches.active.target, batches.prepared), (SecretBatchId(1), vec![SecretBatchId(2)]));
 }
 
 #[test]
 fn later_change_is_not_overwritten_by_a_prepared_one() {
-    let prepare = || ChangeEvent::Prepare(BatchId(1), vec![new("a", None), new("b", None)]);
+    let prepare = || ChangeEvent::Prepare(SecretBatchId(1), vec![new("a", None), new("b", None)]);
     let set = play([prepare(), begin(vec![new("a", None)], false), ChangeEvent::Written]);
     let restored = play([prepare(), ChangeEvent::Outdated(names(&["a"]))]);
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quartermaster_kit::json::to_secret_bytes;
 use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::revision::SecretBatchId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
@@ -128,7 +128,7 @@ impl AdminRequest {
 pub(crate) enum RevisionRequest {
     /// Keep values of one module aside. They take effect together with its other changes, when the operator's
     /// signed description of the mesh names this `batch`.
-    Prepare { module: String, values: Vec<(String, SecretValue)>, batch: BatchId, pace: SecretPace },
+    Prepare { module: String, values: Vec<(String, SecretValue)>, batch: SecretBatchId, pace: SecretPace },
     /// Reverse the latest change of these secrets.
     Undo { names: Vec<String>, at_once: bool },
     /// Delete a value, in a rollout if machines with a policy would get another in its place.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quartermaster_mesh_proto::is_bucket_name;
 use quartermaster_mesh_proto::restore::ModuleHistory;
 use quartermaster_mesh_proto::revision::{
-    BatchId, BatchRequest, ListedModule, group_of, module_of, split_target,
+    BatchRequest, ListedModule, SecretBatchId, group_of, module_of, split_target,
 };
 use quartermaster_mesh_proto::rollout::ShortDigest;
 
@@ -97,7 +97,7 @@ impl VaultService {
         self: &Arc<Self>,
         module: &str,
         values: Vec<(String, SecretValue)>,
-        batch: BatchId,
+        batch: SecretBatchId,
         pace: SecretPace,
     ) -> Result<AdminReply, SecretError> {
         let mut editor = self.edit(module).await?;
@@ -198,7 +198,7 @@ impl ModuleEditor<'_> {
     async fn plan_values(
         &self,
         values: Vec<(String, SecretValue)>,
-        batch: BatchId,
+        batch: SecretBatchId,
         pace: SecretPace,
     ) -> Result<PlannedValues, SecretError> {
         let mut planned = PlannedValues::default();

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quartermaster_common::clock::Clock;
 use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh_proto::revision::{BatchId, SecretAnswer, SecretContext, module_of};
+use quartermaster_mesh_proto::revision::{SecretAnswer, SecretBatchId, SecretContext, module_of};
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -368,7 +368,7 @@ impl VaultService {
     pub(crate) async fn delete(
         self: &Arc<Self>,
         name: &str,
-        staged_in: Option<BatchId>,
+        staged_in: Option<SecretBatchId>,
     ) -> Result<AdminReply, SecretError> {
         let name = secret_name(name)?;
         let mut editor = self.edit(module_of(&name)).await?;

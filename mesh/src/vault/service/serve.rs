@@ -155,7 +155,7 @@ impl Responder<'_> {
             }
             // The signed list of revoked keys is kept in case the broker loses it.
             ServiceRequest::Keep(access) => {
-                self.member_cache.lock().offer_access(&access);
+                self.member_cache.lock().merge_revocations_if_newer(&access);
                 ServiceReply::Done
             }
             ServiceRequest::ListKept(after) => self.list_cached_members(&after),

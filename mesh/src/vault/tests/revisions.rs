@@ -1,6 +1,6 @@
 //! Values for groups, and values that change together.
 
-use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::revision::SecretBatchId;
 
 use super::*;
 
@@ -65,7 +65,10 @@ fn batches_and_staged_values_of_format_3_are_converted() {
 
     let record = site.vault().module_record("forge").unwrap();
     assert!(record.staged.values().map(|staged| staged.version).eq([alone, 7]));
-    assert_eq!((record.active.before, &record.applied), (BatchId(5), &vec![BatchId(7), BatchId(5)]));
+    assert_eq!(
+        (record.active.before, &record.applied),
+        (SecretBatchId(5), &vec![SecretBatchId(7), SecretBatchId(5)])
+    );
     assert_eq!(record.prepared[0].1[0].value, Some(secret("new")));
     assert!(!site.vault().store.has("prepared/forge"));
 }

@@ -1,5 +1,5 @@
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::revision::SecretBatchId;
 
 use super::*;
 use crate::vault::SecretValue;
@@ -9,13 +9,13 @@ const NOW: WallClock = WallClock::from_seconds(1_000);
 
 /// A history with these changes, in which this batch has set `key`.
 fn history(changes: &[u64], batch: u64) -> ModuleHistory {
-    let secrets = [("key".to_owned(), BatchId(batch))].into();
-    ModuleHistory { changes: changes.to_vec(), secrets, batch: BatchId(batch), is_rolling_out: false }
+    let secrets = [("key".to_owned(), SecretBatchId(batch))].into();
+    ModuleHistory { changes: changes.to_vec(), secrets, batch: SecretBatchId(batch), is_rolling_out: false }
 }
 
 /// `cert` was set at the time 5, and `key` by the batch 2 of the change 20.
 fn vault() -> (ModuleChanges, BTreeMap<String, SecretAge>) {
-    let applied = vec![BatchId(2), BatchId(1)];
+    let applied = vec![SecretBatchId(2), SecretBatchId(1)];
     let record = ModuleChanges { applied, history: history(&[10, 20], 2), ..ModuleChanges::default() };
     let age = |(name, changed): (&str, u64)| (name.to_owned(), SecretAge { changed, ..SecretAge::default() });
     (record, [("cert", 5), ("key", 21)].map(age).into())
@@ -32,7 +32,7 @@ fn declare(
 
 fn set(record: ModuleChanges, staged_in: Option<u64>) -> ModuleChanges {
     let value = Some(SecretValue::new(b"again".to_vec()));
-    let values = vec![NewValue { name: "key".to_owned(), value, staged_in: staged_in.map(BatchId) }];
+    let values = vec![NewValue { name: "key".to_owned(), value, staged_in: staged_in.map(SecretBatchId) }];
     let intent = WriteIntent { values, ..WriteIntent::default() };
     record.next(ChangeEvent::Begin { intent, named: [].into() }, NOW).next(ChangeEvent::Written, NOW)
 }

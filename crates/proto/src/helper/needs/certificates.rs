@@ -16,7 +16,7 @@ impl ReplyChecker<'_> {
         let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
         let is_certified = self.gets_certificate();
         if is_certified && folder.is_empty() {
-            return self.refuse_if_network_known(
+            return self.error_if_trust_known_else_warn(
                 "without `ssldir`, the server does not save its certificate".to_owned(),
             );
         }
@@ -36,8 +36,11 @@ impl ReplyChecker<'_> {
                 "without `{}`, the server exits unless Choria was built without TLS",
                 unset.join("`, `")
             );
-            let report =
-                if is_certified { Self::refuse_if_network_known } else { Self::refuse_on_own_brokers };
+            let report = if is_certified {
+                Self::error_if_trust_known_else_warn
+            } else {
+                Self::error_if_our_network_else_warn
+            };
             return self.report_setting(first, report, problem);
         }
 
@@ -48,7 +51,7 @@ impl ReplyChecker<'_> {
                 // The CA may be a file that the machine already has, but the new key and certificate must be
                 // used.
                 (true, false) if name != "ca" => {
-                    self.refuse_if_network_known(format!(
+                    self.error_if_trust_known_else_warn(format!(
                         "`{}` must be `{}/{file}`, where the server saves that file",
                         key(name),
                         bounded_for_message(folder)
@@ -56,7 +59,7 @@ impl ReplyChecker<'_> {
                 }
                 // The setting names the usual file, but no certificate will be saved for the new key.
                 (false, true) if csr.is_some() => {
-                    return self.refuse_if_network_known(
+                    return self.error_if_trust_known_else_warn(
                         "the server generated a new key, but gets no `certificate`: return one from the helper, \
                          or add the section `certificates` to Quartermaster's configuration".to_owned(),
                     );
@@ -95,7 +98,7 @@ impl ReplyChecker<'_> {
         };
         // Either side may have an intermediate CA where the other has its root.
         if !any_chains_to(&sent_cas, &trusted_cas) && !any_chains_to(&trusted_cas, &sent_cas) {
-            self.refuse_on_own_brokers(
+            self.error_if_our_network_else_warn(
                 "`ca` does not contain the CA that choria.cfg trusts, so the server cannot verify its broker"
                     .to_owned(),
             );
@@ -105,14 +108,15 @@ impl ReplyChecker<'_> {
             Ok(()) => return,
             Err(ChainRefusal::UnknownIssuer) => {}
             Err(refusal) => {
-                return self.refuse_on_own_brokers(format!("the broker refuses `certificate`: {refusal}"));
+                return self
+                    .error_if_our_network_else_warn(format!("the broker refuses `certificate`: {refusal}"));
             }
         }
 
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
         if certificate::chains_to_root(&[chain.as_slice(), &sent_cas].concat(), &trusted_cas, now) {
-            self.refuse_on_own_brokers(
+            self.error_if_our_network_else_warn(
                 "the intermediate certificate must follow the server's certificate in `certificate`, \
                 or the broker refuses the connection"
                     .to_owned(),
@@ -120,7 +124,7 @@ impl ReplyChecker<'_> {
         } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
             verify(&chain, &sent_cas, CertificateUse::Client, now)
         {
-            self.refuse_on_own_brokers(format!(
+            self.error_if_our_network_else_warn(format!(
                 "even a broker that trusts `ca` refuses `certificate`: {refusal}"
             ));
         } else if certificate::chains_to_root(&chain, &sent_cas, now) {
@@ -130,7 +134,7 @@ impl ReplyChecker<'_> {
                     .to_owned(),
             );
         } else {
-            self.refuse_on_own_brokers(
+            self.error_if_our_network_else_warn(
                 "the broker refuses `certificate`: it does not chain to the CA in choria.cfg".to_owned(),
             );
         }

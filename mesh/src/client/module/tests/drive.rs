@@ -29,7 +29,7 @@ use crate::broker::bucket::BucketEvent;
 use crate::broker::fetch::{Fetcher, TemplateStore};
 use crate::broker::seen::SeenVersions;
 use crate::client::engine::{EngineReply, EngineRequest};
-use crate::client::lookup::{Consumers, RegistryView};
+use crate::client::lookup::{Consumers, ValueSources};
 use crate::client::mirrors::{Bucket, Mirror};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::service::{DigestKey, NodeMetrics};
@@ -140,7 +140,7 @@ impl ModuleDriver {
 
     pub(super) async fn registry(&mut self, keep: impl Fn(&RegistryEntry) -> bool) {
         let entries = RegistryEntry::defaults(None).into_iter().filter(keep).map(|entry| (entry.kind, entry));
-        self.node.set_registry(RegistryView { unknown: None, entries: Arc::new(entries.collect()) });
+        self.node.set_registry(ValueSources { unknown: None, entries: Arc::new(entries.collect()) });
         self.settle().await;
     }
 
