@@ -210,8 +210,9 @@ fn a_mesh_is_declared() {
 
     let issuer = "1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b";
     folder.replacements = vec![("ISSUER-KEY", issuer.into())];
+    // Linux connects to these on loopback, but they are not its addresses, so the mesh gets TLS.
     for host in ["a.example.net:4222", "b.example.net:4222", "c.example.net:4222"] {
-        folder.replacements.push((host, format!("localhost:{}", free_port())));
+        folder.replacements.push((host, format!("0.0.0.0:{}", free_port())));
     }
     folder.run(&format!("QM_MESH_SITE=three {}", block("mesh/setup", "c.example.net:4222")));
     has(&folder.text("three/nats-3.conf"), "broker.crt");

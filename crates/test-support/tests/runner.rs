@@ -152,7 +152,7 @@ fn missing_programs_are_named_before_the_build() {
 
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
-        for fix in ["rustup.rs", "install gcc", "install python3-pip"] {
+        for fix in ["rustup.rs", "install gcc", "Python 3.15"] {
             assert!(errors.contains(fix), "{goal}: {errors}");
         }
     }

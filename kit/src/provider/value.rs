@@ -65,7 +65,7 @@ impl Value {
         self.get(name)?.as_str().map(str::to_owned)
     }
 
-    /// The type with article: `null`, `a bool`, `a number`, `a string`, `a list` or `an object`.
+    /// The name of its type in a message: `null`, `a bool`, `a number`, `a string`, `a list` or `an object`.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Null => "null",

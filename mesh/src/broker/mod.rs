@@ -496,18 +496,23 @@ mod tests {
     #[tokio::test]
     async fn one_tls_address_makes_tls_a_must_for_every_broker() {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let servers = format!("tls://127.0.0.1:1,{}", listener.local_addr().unwrap());
-        let settings = ConnectionSettings { servers, account: Account::Vault, credentials: None };
-        let mut connecting = tokio::spawn(BrokerConnection::connect_once(settings));
-        let (mut stream, _) = tokio::select! {
-            accepted = listener.accept() => accepted.unwrap(),
-            ended = &mut connecting => panic!("this broker was not tried: {ended:?}"),
-        };
-        stream.write_all(b"INFO {\"server_id\":\"x\",\"max_payload\":1048576}\r\n").await.unwrap();
-        let first = stream.read_u8().await.unwrap();
-        assert_eq!(first, 0x16, "a TLS handshake comes before anything else, not {:?}", char::from(first));
-        drop(stream);
-        assert!(connecting.await.unwrap().is_err());
+        for offers_tls in [true, false] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let servers = format!("tls://127.0.0.1:1,{}", listener.local_addr().unwrap());
+            let settings = ConnectionSettings { servers, account: Account::Vault, credentials: None };
+            let mut connecting = tokio::spawn(BrokerConnection::connect_once(settings));
+            let (mut stream, _) = tokio::select! {
+                accepted = listener.accept() => accepted.unwrap(),
+                ended = &mut connecting => panic!("this broker was not tried: {ended:?}"),
+            };
+            let info = format!(
+                "INFO {{\"server_id\":\"x\",\"max_payload\":1048576,\"tls_available\":{offers_tls}}}\r\n"
+            );
+            stream.write_all(info.as_bytes()).await.unwrap();
+            // Nothing is sent in plain text: a TLS handshake begins, or the connection ends.
+            assert_eq!(stream.read_u8().await.ok(), offers_tls.then_some(0x16));
+            drop(stream);
+            assert!(connecting.await.unwrap().is_err());
+        }
     }
 }

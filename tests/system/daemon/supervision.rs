@@ -220,7 +220,7 @@ async fn a_process_whose_supervisor_ends_in_any_way_ends_with_a_failure() {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "daemon::slow::supervision::process_whose_overseer_ends",
+                "daemon::slow::supervision::process_whose_supervisor_ends",
                 "--ignored",
                 "--nocapture",
             ])
@@ -238,7 +238,7 @@ async fn a_process_whose_supervisor_ends_in_any_way_ends_with_a_failure() {
             if std::time::Instant::now() > end {
                 child.kill().unwrap();
                 child.wait().unwrap();
-                panic!("{ending:?}: the process goes on without an overseer");
+                panic!("{ending:?}: the process goes on without a supervisor");
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };

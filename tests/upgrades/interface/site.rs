@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -37,8 +37,7 @@ fn program(name: &str) -> PathBuf {
     if name == "nats-server" {
         return require::nats_server().to_owned();
     }
-    // Test programs are in `deps`, below the folder of the programs.
-    let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned();
+    let built = || Path::new(env!("CARGO_BIN_EXE_quartermaster")).parent().unwrap().to_owned();
     let path = std::env::var_os("QM_INTERFACE_PROGRAMS").map_or_else(built, PathBuf::from).join(name);
     assert!(path.is_file(), "{} is missing; run `cargo build --workspace --bins`", path.display());
     path

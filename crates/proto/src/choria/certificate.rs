@@ -110,7 +110,7 @@ pub(crate) fn request_key(csr: &str) -> Option<Vec<u8>> {
 /// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others. No issuer
 /// may have expired at `now`, in Unix seconds; other dates are not checked.
 ///
-/// It finds mistakes and decides on no access: a signature of an unknown kind counts as good.
+/// It finds mistakes, and is not for decisions on access: a signature of an unknown kind counts as good.
 /// [`super::trust::verify`] says whether Choria accepts the certificate.
 pub fn chains_to_root(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
     let [chain, roots] =

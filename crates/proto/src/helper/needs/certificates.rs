@@ -141,8 +141,7 @@ impl ReplyChecker<'_> {
     }
 }
 
-/// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are
-/// PEM.
+/// Checks a certificate against the CA certificates that are sent with it, the request and the time.
 pub fn certificate_problems(
     certificate: &str,
     ca: &str,
