@@ -93,7 +93,7 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_helper_that_turns_bad_affects_at_most_max_unconfirmed_servers() {
+async fn a_helper_that_turns_to_a_dead_broker_costs_only_the_canaries() {
     let (half, limit) = (fleet_size() / 2, fleet_size() / 10);
     // The helper's file stays the same, so there is no new revision.
     let lines = format!("echo >> \"$0.runs\"\n[ $(wc -l < \"$0.runs\") -le {half} ] || {DEAD_BROKER}");
@@ -102,5 +102,5 @@ async fn a_helper_that_turns_bad_affects_at_most_max_unconfirmed_servers() {
     process.ready().await;
     let fleet = site.servers("web", fleet_size(), |_| ()).await;
     let lost = paused(&process, &fleet, limit).await;
-    assert!(lost.len() > 5, "the limit had not grown: {lost:?}");
+    assert_eq!(lost.len(), 5, "{lost:?}");
 }
