@@ -150,7 +150,7 @@ async fn is_all_or_nothing(policy: Value) {
     let key = "k".repeat(1_010);
     team.write("site/mesh.yaml", format!("groups: {{g: [a-much-longer-name]}}\nassignments: {{web1: [app]}}\nvalues:\n  '@g':\n    app:\n      {key}: 1\n"));
     let versions = team.ok("vault list").await;
-    team.fails(APPLY, "the maximum is").await;
+    team.fails(&format!("{APPLY} --prune"), "the maximum is").await;
     assert_eq!(team.ok("vault list").await, versions);
     let staged =
         team.broker().service().connect(false).await.unwrap().ask_vault(ServiceRequest::ListStaged).await;

@@ -23,9 +23,9 @@ const ROWS: &[Row] = &[
     ("csr_privileged_uri", Refused("csr", OTHER_KIND)),
     ("csr_privileged_directory", Refused("csr", OTHER_KIND)),
     ("csr_privileged_other", Refused("csr", OTHER_KIND)),
-    ("wrong_types/gencsr", Refused("gencsr", "invalid reply: `csr` should be")),
-    ("null_outputs/gencsr", Refused("gencsr", "invalid reply: `csr` should be")),
-    ("missing_outputs/gencsr", Refused("gencsr", "invalid reply: `csr` should be")),
+    ("wrong_types/gencsr", Refused("gencsr", "invalid reply: `csr`: invalid type integer")),
+    ("null_outputs/gencsr", Refused("gencsr", "invalid reply: `csr`: invalid type null")),
+    ("missing_outputs/gencsr", Refused("gencsr", "invalid reply: missing field `csr`")),
     ("jwt_alg_none", Refused("token", "signed with `none`")),
 ];
 
