@@ -239,7 +239,9 @@ class Ending:
 def new_main(path: str) -> "dict[str, Any]":
     main = sys.modules["__main__"] = type(sys)("__main__")
     loader = sys.modules["_frozen_importlib_external"].SourceFileLoader("__main__", path)
-    vars(main).update(__file__=path, __cached__=None, __loader__=loader, __builtins__=__builtins__, __annotations__={})
+    vars(main).update(__file__=path, __loader__=loader, __builtins__=__builtins__, __annotations__={})
+    if sys.version_info < (3, 15):
+        vars(main)["__cached__"] = None
     return vars(main)
 
 

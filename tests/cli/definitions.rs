@@ -92,7 +92,13 @@ fn refusal(line: &str) -> Option<String> {
 fn recommended_commands_are_whole() {
     let files = quartermaster_test_support::require::success(
         "git",
-        std::process::Command::new("git").args(["ls-files", "*src/*.rs", ":!*test*", ":!*compat*", ":!lab"]),
+        std::process::Command::new("git").args([
+            "ls-files",
+            "*src/*.rs",
+            ":!*test*",
+            ":!*compat*",
+            ":!crates/emulator",
+        ]),
     );
     let quoted = regex::Regex::new(r"`(quartermaster(?:-mesh)? [a-z][^`]*)`").unwrap();
     let (mut lines, mut faults) = (Vec::new(), Vec::new());

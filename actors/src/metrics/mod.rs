@@ -48,7 +48,7 @@ const BUCKET_BOUNDS_SECONDS: [f64; 17] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0,
 ];
 
-/// Writes an event to the log: `log_event!(self, level, component, variables; "message"; fields)`.
+/// Writes an event to the log. The arguments are `self, level, component, variables; "message"; fields`.
 ///
 /// The component is a literal, or the name of the server that the event is about, as in the Choria Provisioner.
 /// Messages that the Choria Provisioner also writes have exactly the same text. The listed variables are escaped and

@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::report::Action;
 use super::database::{FileEntry, FileRecord, FileState, Original};
 use super::disk::DirectoryCache;
 use super::job::{Job, JobResult};
-use super::plan::DeclaredFile;
+use super::module_plan::DeclaredFile;
 use super::program::daemon_reload_for;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};

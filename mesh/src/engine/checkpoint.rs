@@ -21,7 +21,7 @@ use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, Fil
 use super::directory::{attributes_on_disk, directory_job};
 use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Change, FileChange, Job, JobResult};
-use super::plan::EnginePlans;
+use super::module_plan::EnginePlans;
 use super::program::daemon_reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 

@@ -38,7 +38,7 @@ use self::history::HISTORIES;
 use self::taken::{DatabaseKey, TAKEN};
 use self::units::{UNITS, write_units};
 use crate::engine::disk::{FileAttributes, FilePath};
-use crate::engine::plan::DeclaredAttributes;
+use crate::engine::module_plan::DeclaredAttributes;
 use crate::format::NewerFormat;
 
 /// A file that the engine wrote, or that already had the requested content.

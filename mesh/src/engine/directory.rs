@@ -12,7 +12,7 @@ use super::database::{FileEntry, FileHistory, FileRecord};
 use super::disk::{FileAttributes, OpenDirectory};
 use super::job::{Job, JobResult};
 use super::leaving::Disposal;
-use super::plan::{DeclaredAttributes, DeclaredFile};
+use super::module_plan::{DeclaredAttributes, DeclaredFile};
 use super::removal::RemovalOutcome;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::transition::ChangeCause;
 use super::database::{FileEntry, Original};
 use super::disk::{DirectoryCache, FilePath};
 use super::job::FileChange;
-use super::plan::EnginePlans;
+use super::module_plan::EnginePlans;
 use super::writer::{FileWriter, ModuleRequest, RequestKind};
 
 /// The list of held files is cut at this length, in bytes, so that it fits into a report.

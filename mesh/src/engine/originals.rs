@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::transition::ChangeCause;
 use super::database::{FileEntry, FileHistory, Original};
 use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Job, JobResult};
-use super::plan::EnginePlans;
+use super::module_plan::EnginePlans;
 use super::program::daemon_reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;

@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover};
 
 use super::disk::FilePath;
-use super::plan::{DeclaredFile, EnginePlan, EnginePlans};
+use super::module_plan::{DeclaredFile, EnginePlan, EnginePlans};
 
 /// What a module may do with a path of its plan.
 pub(super) enum PathAccess<'a> {

@@ -12,7 +12,7 @@ use super::database::{
     DatabaseBatch, DatabaseChange, DatabaseError, EngineDatabase, PendingAction, UnitRecord, UnnotifiedFile,
 };
 use super::job::Change;
-use super::plan::{EnginePlan, EnginePlans};
+use super::module_plan::{EnginePlan, EnginePlans};
 use super::program::daemon_reload;
 use super::writer::FileWriter;
 

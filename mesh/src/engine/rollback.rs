@@ -9,7 +9,7 @@
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 
 use super::database::{Checkpoint, DatabaseError};
-use super::plan::EnginePlans;
+use super::module_plan::EnginePlans;
 use super::writer::FileWriter;
 
 /// What the client says of a module's present revision.

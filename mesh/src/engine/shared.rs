@@ -10,7 +10,7 @@ use quartermaster_mesh_render::managed::{self, FileClaims};
 
 use super::database::FileRecord;
 use super::disk::FileAttributes;
-use super::plan::DeclaredFile;
+use super::module_plan::DeclaredFile;
 
 /// A managed file as it is declared, as it was last recorded, and as it is on disk.
 pub(super) struct SharedFile<'a> {

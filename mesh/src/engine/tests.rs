@@ -18,7 +18,7 @@ use quartermaster_mesh_proto::transition::Arrival;
 
 use super::database::DatabaseStore;
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
-use super::plan::{DeclaredAttributes, DeclaredFile, EnginePlan, EnginePlans};
+use super::module_plan::{DeclaredAttributes, DeclaredFile, EnginePlan, EnginePlans};
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, ModuleRequest, digest};
 

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::rollout::ShortDigest;
 use super::database::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase};
 use super::disk::{Accounts, DirectoryCache, FilePath, Roots, sweep};
 use super::job::{Change, FileChange, Job};
-use super::plan::{EnginePlan, EnginePlans};
+use super::module_plan::{EnginePlan, EnginePlans};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 

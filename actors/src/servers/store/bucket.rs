@@ -53,9 +53,9 @@ pub enum SharedStoreError {
     Bucket(#[from] BucketError),
     #[error(transparent)]
     Governor(#[from] GovernorError),
-    #[error("JetStream does not answer")]
+    #[error("no answer from JetStream")]
     OrdersTimedOut,
-    #[error("JetStream has not stored all changes yet")]
+    #[error("not all changes are stored in JetStream yet")]
     RecordsTimedOut,
 }
 

@@ -20,7 +20,7 @@ use super::{
     ChangeRecord, Checkpoint, DatabaseChange, DatabaseStore, EngineDatabase, FileRecord, UnitRecord,
 };
 use crate::engine::disk::{FileAttributes, FilePath};
-use crate::engine::plan::DeclaredAttributes;
+use crate::engine::module_plan::DeclaredAttributes;
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
 /// empty. An empty one says that its directory may have candidates for `validate` commands, which must be

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
 use crate::engine::database::DatabaseError;
-use crate::engine::plan::EnginePlan;
+use crate::engine::module_plan::EnginePlan;
 use crate::engine::writer::{FileWriter, ModuleRequest, RequestKind};
 
 /// A change whose module has no earlier one under way.

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, UnitRecord};
-use crate::engine::plan::EnginePlan;
+use crate::engine::module_plan::EnginePlan;
 use crate::engine::program::{ActionError, merge_and_order_actions};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
 

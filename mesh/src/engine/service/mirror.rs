@@ -23,7 +23,7 @@ use super::sources::PlansSender;
 use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::seen::SeenVersions;
-use crate::engine::plan::{EnginePlan, EnginePlans};
+use crate::engine::module_plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
 const ASSIGNMENTS_FILE: &str = "mirror.json";

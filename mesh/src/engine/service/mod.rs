@@ -48,7 +48,7 @@ use self::replaced::ReplacedTexts;
 #[cfg(test)]
 pub(crate) use self::status::ModuleFiles;
 use crate::engine::database::DatabaseError;
-use crate::engine::plan::{EnginePlan, EnginePlans};
+use crate::engine::module_plan::{EnginePlan, EnginePlans};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::{FileWriter, ModuleRequest};
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, PendingAction};
-use crate::engine::plan::{DeclaredFile, EnginePlan};
+use crate::engine::module_plan::{DeclaredFile, EnginePlan};
 use crate::engine::program::{ActionError, completes, merge_and_order_actions};
 
 /// What has become of a pending action.

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 use tokio::sync::oneshot;
 
 use crate::engine::database::{EarlierFile, EngineDatabase, FileHistory};
-use crate::engine::plan::EnginePlan;
+use crate::engine::module_plan::EnginePlan;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueName {

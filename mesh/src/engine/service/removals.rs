@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::engine_socket::RemainingModules;
 
 use super::{Engine, RETRY_INTERVAL, or_logged};
 use crate::engine::database::DatabaseError;
-use crate::engine::plan::EnginePlans;
+use crate::engine::module_plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
 use crate::engine::writer::{FileWriter, ModuleRequest};
 

@@ -17,7 +17,7 @@ use quartermaster_mesh_proto::{is_name, unesc};
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use crate::engine::plan::{EnginePlan, EnginePlans};
+use crate::engine::module_plan::{EnginePlan, EnginePlans};
 
 /// Maximum size of a plan file, in bytes.
 const MAX_PLAN_BYTES: u64 = 8 * 1024 * 1024;

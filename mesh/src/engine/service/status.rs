@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::EngineError;
 use crate::engine::database::EngineDatabase;
-use crate::engine::plan::EnginePlans;
+use crate::engine::module_plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, RemovedFile, UNKNOWN_ORIGINAL};
 
 /// File name in the state directory.
