@@ -50,8 +50,11 @@ async fn t41_an_owned_file_is_put_back() {
         eventually("its program is told", || (site.web1().told("tell") > told).then_some(())).await;
         assert_eq!(site.web1().told("tell"), told + 1, "{what}");
     }
-    // Only reported once, because all of these reports are the same.
-    assert_eq!(site.published(place, "web1", "forge"), ["applied a=restored"]);
+    // The first report mentions the overwritten edit. The others are the same, and only reported once.
+    assert_eq!(site.published(place, "web1", "forge"), ["applied a=restored"; 2]);
+    let reports = site.tap.since(place, &quartermaster_mesh_proto::key::applied_subject("web1", "forge"));
+    let has_note = reports.iter().map(|report| report.json()["files"][0]["note"].is_string());
+    assert_eq!(has_note.collect::<Vec<_>>(), [true, false]);
 }
 
 /// A seed file is written once and never changed afterwards.
