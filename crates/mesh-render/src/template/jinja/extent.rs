@@ -6,7 +6,8 @@
 //!
 //! [`measure`] takes the recorded extent of each part, so it costs no more than building the value did. A
 //! record misses what was later added to one of the value's parts. That is harmless for keeping and dropping
-//! the value, but whatever descends into it must count its own levels, or [`walk`] it first.
+//! the value, but whatever descends into it must count its own levels, or call
+//! [`measure_by_walking`] first.
 //!
 //! The state here belongs to the thread, because each run has a thread of its own.
 
