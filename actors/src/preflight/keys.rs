@@ -9,7 +9,7 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use secrecy::ExposeSecret as _;
 
 use crate::model::{InstanceKeys, KeySet};
-use crate::preflight::site::PreflightSettings;
+use crate::preflight::settings::PreflightSettings;
 use crate::snapshot::{ServerSnapshot, Signer, root_fingerprints, signer_fingerprint, token_fingerprint};
 use crate::vault::VaultError;
 

@@ -12,7 +12,7 @@ pub(crate) mod forecast;
 mod keys;
 pub(crate) mod programs;
 mod route;
-pub(crate) mod site;
+pub(crate) mod settings;
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
 pub use self::forecast::port::{PreflightInput, PreflightPort};
 pub use self::programs::ExternalPrograms;
-pub use self::site::PreflightSettings;
+pub use self::settings::PreflightSettings;
 
 /// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
 const AT_ONCE: usize = 8;
@@ -47,7 +47,7 @@ pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
 /// Runs preflight checks. The tracker uses it through the trait `PreflightPort`.
 pub struct PreflightChecker {
-    site: site::PreflightSettings,
+    site: PreflightSettings,
     programs: ExternalPrograms,
     routes: Routes,
 }
@@ -55,7 +55,7 @@ pub struct PreflightChecker {
 impl PreflightChecker {
     /// `brokers` are our provisioning brokers, and `link` is our connection to them, which a CLI command doesn't have.
     pub fn new(
-        site: site::PreflightSettings,
+        site: PreflightSettings,
         programs: ExternalPrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
@@ -89,11 +89,7 @@ impl PreflightChecker {
 
 /// Whether the rules or the helper may read this server's facts in a check. A helper may read anything, but is only
 /// run if it allows dry runs.
-fn decision_reads_facts(
-    site: &site::PreflightSettings,
-    programs: &ExternalPrograms,
-    name: &Identity,
-) -> bool {
+fn decision_reads_facts(site: &PreflightSettings, programs: &ExternalPrograms, name: &Identity) -> bool {
     match &site.rules {
         Some(rules) => rules.references(name).iter().any(needs_inventory_rpc),
         None => programs.helper.is_some(),

@@ -19,7 +19,7 @@ use quartermaster_providers::steps::KnownStep;
 use super::Problem;
 use crate::helper::{DryRun, HelperHandle};
 use crate::model::PreflightReason as Reason;
-use crate::preflight::site::PreflightSettings;
+use crate::preflight::settings::PreflightSettings;
 use crate::vault::throwaway::throwaway_request;
 
 /// The helper, the providers and the provider steps on which a renewal depends.

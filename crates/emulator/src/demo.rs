@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, set_key};
 use crate::program;
-use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+use crate::stage::{LabError, NatsServerArg, ProgressView, block_on, until_interrupted, work_dir};
 use crate::terminal::wait_for_key;
 
 const MAX_ERRORS_SHOWN: usize = 5;
@@ -62,12 +62,12 @@ pub(crate) fn run(args: &DemoArgs) -> Exit {
     block_on(demo(args))
 }
 
-async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
+async fn demo(args: &DemoArgs) -> Result<Exit, LabError> {
     let provisioner = args.provisioner.clone().map_or_else(|| program("quartermaster"), Ok);
     let programs = BenchPrograms {
         has_init: false,
-        provisioner: provisioner.map_err(StageError::Program)?,
-        lab: program("quartermaster-lab").map_err(StageError::Program)?,
+        provisioner: provisioner.map_err(LabError::Program)?,
+        lab: program("quartermaster-lab").map_err(LabError::Program)?,
         nats_server: args.nats_server.find().await?,
         broker: None,
     };
@@ -102,8 +102,8 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
         } else {
             run.set_up_network(&mut children).await?
         };
-        allow_anonymous_reading(&setup.network.config, setup.monitor)?;
-        let page = format!("http://127.0.0.1:{}/", setup.monitor);
+        allow_anonymous_reading(&setup.network.config, setup.metrics_port)?;
+        let page = format!("http://127.0.0.1:{}/", setup.metrics_port);
         let configuration_source =
             if uses_rules { "configured by rules".to_owned() } else { format!("helper {}", setting.helper) };
         run.view.say(&format!("broker       {} on 127.0.0.1:{}", programs.nats_server.display(), setup.port));
@@ -176,7 +176,7 @@ fn as_text(figures: &RunFigures) -> String {
 }
 
 /// Lets users of this machine open the web UI without a token. It shows only emulated servers.
-fn allow_anonymous_reading(config: &Path, port: u16) -> Result<(), StageError> {
+fn allow_anonymous_reading(config: &Path, port: u16) -> Result<(), LabError> {
     let admin_token = Some(config.with_file_name("admin.token")).filter(|file| file.exists());
     set_key(config, "web", &json!({"anonymous_read": true, "admin_token_file": admin_token}))?;
     set_key(config, "listen", &json!(format!("127.0.0.1:{port}")))

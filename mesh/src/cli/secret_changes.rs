@@ -249,8 +249,8 @@ pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -
         // Only the name matters for the check below.
         let secret = StagedSecret { name: (*name).to_owned(), version: 0 };
         let module = module_of(name);
-        let side = snapshot.rollouts(module).declared_side();
-        let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(side, node, PLAN)?);
+        let role = snapshot.rollouts(module).declared_role();
+        let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(role, node, PLAN)?);
         if !group.machines.iter().filter_map(plan_of).any(|plan| secret.is_in(&plan)) {
             warn([format!(
                 "no machine gets {name}, because no member of {target} has a module that uses this secret"

@@ -63,7 +63,7 @@ pub(super) async fn start_rollouts(
 
         // An empty progress is filled only to count the machines that the rollout has to change.
         let mut progress = Progress::default();
-        progress.follow(&rollout, &module);
+        progress.sync_with(&rollout, &module);
         let machines = progress.machines.len();
         let online = online(&connections.mesh, module.target.machines.keys())
             .await

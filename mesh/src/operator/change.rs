@@ -21,7 +21,7 @@ use super::links::RolloutLink;
 use super::scopes::ScopedPlans;
 use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
-    PLAN, Revision, Side, Snapshot, Values, read_plan,
+    PLAN, Revision, RevisionRole, Snapshot, Values, read_plan,
 };
 
 pub(crate) type SettingsByMachine = BTreeMap<String, BTreeSet<String>>;
@@ -295,14 +295,14 @@ impl Planner<'_> {
             snapshot.modules.get(module).map_or_default(|part| ModuleRevisions::clone(part));
 
         let is_active = rollouts.active().is_some();
-        let is_rollback = rollouts.declared_side() == Side::Rollback;
+        let is_rollback = rollouts.declared_role() == RevisionRole::Rollback;
         let was_regrouping_rolled_back = is_rollback && is_only_regrouping(&next, &rollouts);
         let lacked_removal_choice = is_rollback && self.lacks_removal_choice(&next);
         if !is_active {
             // The last rollout is over, so only the revision that machines ended up with is kept. `earlier`
             // and `at_once` are notes for that rollout's writes.
             next.settle(is_rollback);
-            next.earlier.clear();
+            next.replaced_settings.clear();
             next.at_once.clear();
         }
 
@@ -310,7 +310,7 @@ impl Planner<'_> {
         let regrouped = self.regroup(&mut next, gets_group_secrets);
         let batch = change.batches.get(module).copied();
 
-        let current = next.revision(rollouts.declared_side()).clone();
+        let current = next.revision(rollouts.declared_role()).clone();
         let values = values_of(&change.after, module, &mut next);
         let patched = self.patch(module, &mut next, &current, values, true);
 
@@ -592,7 +592,7 @@ impl Planner<'_> {
             let is_only_in_replaced = |name: &&String| {
                 *name != PLAN && base.machines.get(&node).is_none_or(|old| !old.contains_key(*name))
             };
-            next.earlier.extend(inputs.keys().filter(is_only_in_replaced).cloned());
+            next.replaced_settings.extend(inputs.keys().filter(is_only_in_replaced).cloned());
         }
 
         // A rollback needs the removed groups that the base has values for.

@@ -22,8 +22,8 @@ use super::preview::{Archives, check_rendered_files, machine_names};
 use super::{Operator, copy_archives};
 use crate::control::members::members;
 use crate::control::state::{
-    DeclaredState, EntryScope, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Side,
-    Snapshot, activate_batches, deliver, sign_transitions,
+    DeclaredState, EntryScope, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN,
+    RevisionRole, Snapshot, activate_batches, deliver, sign_transitions,
 };
 use crate::control::status_poll::online;
 use crate::error::MeshError;
@@ -288,7 +288,7 @@ impl Operator {
             .filter(|(secret, _)| secret.split('/').nth(1) == Some(name))
             .map(|(secret, value)| (secret, Digest::of(value.expose()).hex()))
             .collect();
-        let revision = module.revisions.revision(module.rollouts.declared_side()).id();
+        let revision = module.revisions.revision(module.rollouts.declared_role()).id();
         let key = self.broker.derived_key(&format!("fingerprint {:x} {secret_digests:?}", revision.0));
         (!secret_digests.is_empty()).then(|| ShortDigest::of(key.public().to_string()))
     }
@@ -331,7 +331,7 @@ fn machines_to_sign_again(
 
     // The plans for a rollback of the last rollout have the highest serial number. A machine may have
     // received its plan, and would refuse the lower numbers if a new rollout reused them.
-    let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Rollback).plan_of(node);
+    let differs = |node: &str| old.target.plan_of(node) != old.revision(RevisionRole::Rollback).plan_of(node);
     for node in old.machines() {
         if signs_all || (module.starts_rollout && differs(node)) {
             machines.insert(node.clone());

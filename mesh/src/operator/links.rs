@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::rollout::{RolloutPolicy, ShortDigest};
 
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
-use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
+use crate::control::state::{ALL, ModuleRevisions, RevisionRole, Snapshot};
 
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutLink {
@@ -33,18 +33,18 @@ struct ModuleResources<'a> {
     revisions: Vec<&'a ModuleRevisions>,
     by_plan: BTreeMap<ShortDigest, BTreeSet<Resource>>,
     /// The revision that counts in each of `revisions`.
-    sides: Vec<Side>,
+    roles: Vec<RevisionRole>,
 }
 
 impl<'a> ModuleResources<'a> {
     fn new(snapshot: &'a Snapshot, planned: &'a BTreeMap<String, ModuleChange>, name: &str) -> Self {
-        let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).declared_side()));
-        let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.declared_side()));
-        let (revisions, sides): (Vec<&ModuleRevisions>, _) = old.into_iter().chain(new).unzip();
+        let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).declared_role()));
+        let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.declared_role()));
+        let (revisions, roles): (Vec<&ModuleRevisions>, _) = old.into_iter().chain(new).unzip();
 
         let plans = revisions.iter().flat_map(|revisions| revisions.plans());
         let by_plan = plans.map(|(id, plan)| (id, resources(&plan))).collect();
-        Self { revisions, by_plan, sides }
+        Self { revisions, by_plan, roles }
     }
 
     fn machines(&self) -> BTreeSet<&'a String> {
@@ -52,8 +52,8 @@ impl<'a> ModuleResources<'a> {
     }
 
     fn on(&self, node: &str) -> impl Iterator<Item = &Resource> {
-        let declared = self.revisions.iter().zip(&self.sides);
-        let plans = declared.filter_map(move |(revisions, side)| revisions.revision(*side).plan_of(node));
+        let declared = self.revisions.iter().zip(&self.roles);
+        let plans = declared.filter_map(move |(revisions, role)| revisions.revision(*role).plan_of(node));
         plans.filter_map(|id| self.by_plan.get(&id)).flatten()
     }
 }

@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::version::Release;
 use super::preview::machine_names;
 use super::{Change, ModuleChange, Operator};
 use crate::broker::BrokerConnection;
-use crate::control::state::{ModuleRevisions, PLAN, Side, Snapshot};
+use crate::control::state::{ModuleRevisions, PLAN, RevisionRole, Snapshot};
 use crate::control::versions::reported_releases;
 use crate::error::MeshError;
 
@@ -120,17 +120,17 @@ fn refuse_old_machines(
 /// The declared plans of a module, each parsed once.
 struct ModulePlans<'a> {
     revisions: &'a ModuleRevisions,
-    side: Side,
+    role: RevisionRole,
     plans: BTreeMap<ShortDigest, Plan>,
 }
 
 impl<'a> ModulePlans<'a> {
-    fn new(revisions: &'a ModuleRevisions, side: Side) -> Self {
-        Self { revisions, side, plans: revisions.plans() }
+    fn new(revisions: &'a ModuleRevisions, role: RevisionRole) -> Self {
+        Self { revisions, role, plans: revisions.plans() }
     }
 
     fn on(&self, node: &str) -> Option<&Plan> {
-        self.plans.get(&self.revisions.revision(self.side).plan_of(node)?)
+        self.plans.get(&self.revisions.revision(self.role).plan_of(node)?)
     }
 }
 
@@ -142,13 +142,13 @@ fn requirements<'a>(
 ) -> Requirements<'a> {
     let after = modules
         .iter()
-        .map(|(name, module)| (name, ModulePlans::new(&module.revisions, module.rollouts.declared_side())));
+        .map(|(name, module)| (name, ModulePlans::new(&module.revisions, module.rollouts.declared_role())));
     let after: BTreeMap<_, _> = after.collect();
 
     let mut required = Requirements::new();
     for (name, module) in modules {
         let old =
-            before.modules.get(name).map(|old| ModulePlans::new(old, before.rollouts(name).declared_side()));
+            before.modules.get(name).map(|old| ModulePlans::new(old, before.rollouts(name).declared_role()));
         let sent = if change.at_once { &module.named } else { &module.changed };
         let with_plan = sent.iter().filter(|(_, settings)| settings.contains(PLAN)).map(|(node, _)| node);
 

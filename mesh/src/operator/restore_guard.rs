@@ -40,7 +40,7 @@ impl<'a> CommandEffect<'a> {
         // A directory names all settings, but only `--now` writes those that stay the same.
         let is_in_directory = change.modules_given_in_full.contains(name);
         let written = if is_in_directory && !change.at_once { &module.changed } else { &module.named };
-        let declared = module.revisions.revision(module.rollouts.declared_side());
+        let declared = module.revisions.revision(module.rollouts.declared_role());
         let is_delivered = written.keys().any(|node| declared.plan_of(node).is_some());
 
         let differs_from_backup =

@@ -138,7 +138,7 @@ impl Operator {
         let current_members: Vec<_> = members.iter().filter(|member| member.removed.is_none()).collect();
         let nodes = current_members.iter().map(|member| &member.request.keys.node);
         let mut replies = MachineReplies::default();
-        replies.renew(&self.connections.mesh, self.store.latest(), nodes).await?;
+        replies.poll(&self.connections.mesh, self.store.latest(), nodes).await?;
 
         let mut without_key = BTreeSet::new();
         for member in &current_members {

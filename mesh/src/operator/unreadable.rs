@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::change::{Change, ModuleChange, Targets};
-use crate::control::state::{PLAN, Side, Snapshot, has_no_plan, read_plan};
+use crate::control::state::{PLAN, RevisionRole, Snapshot, has_no_plan, read_plan};
 use crate::error::MeshError;
 
 impl Change {
@@ -40,8 +40,8 @@ impl Change {
             let has_moved = old_targets.get(node) != new_targets.get(node);
             let is_concerned = has_secrets || has_moved || module.named.contains_key(node);
 
-            let sides = [Side::Before, Side::Target].into_iter();
-            let mut remaining_plans = sides.filter_map(|side| module.revisions.entry(side, node, PLAN));
+            let roles = [RevisionRole::Before, RevisionRole::Target].into_iter();
+            let mut remaining_plans = roles.filter_map(|role| module.revisions.entry(role, node, PLAN));
             let is_replacement =
                 |text: &str| self.at_once && (read_plan(text).is_some() || has_no_plan(text));
             is_concerned && remaining_plans.any(|text| !is_replacement(&text))

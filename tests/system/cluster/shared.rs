@@ -95,7 +95,12 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
     assert_eq!(repeated(&fleet, &kills), Vec::<String>::new());
     let shares = shares(&fleet);
-    println!("{} kills, {:?}, {shares:?}, {:?}", kills.len(), fleet.times().worked_ms, fleet.stats());
+    println!(
+        "{} kills, {:?}, {shares:?}, {:?}",
+        kills.len(),
+        fleet.times().start_to_configured_ms,
+        fleet.stats()
+    );
     assert_even(&shares, 3, sized(90, 40));
     let mut journals = Vec::new();
     for (member, number) in members.iter_mut().zip(1..) {

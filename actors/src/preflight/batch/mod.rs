@@ -35,7 +35,7 @@ use crate::model::conditions::{ConditionKind, PreflightChecks};
 use crate::model::network::{BROKERS, BrokerSettings};
 use crate::model::{AttemptError, PartChange, PreflightReason as Reason, PreflightResult};
 use crate::preflight::forecast::port::PreflightInput;
-use crate::preflight::site::PreflightSettings;
+use crate::preflight::settings::PreflightSettings;
 use crate::rules::{PinnedRules, RulesError, RulesFailure};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::files::set_key;
 use super::measure::BenchRun;
 use crate::emulate::NetworkFiles;
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 const INVITATION: &str = "invitation.json";
 /// `invite` may fail at first, because the provisioner takes commands shortly after it serves metrics.
@@ -24,18 +24,18 @@ impl BenchRun<'_> {
         self.setting.admission.filter(|_| self.other_provisioner.is_none())
     }
 
-    pub(super) fn configure_admission(&self, network: &NetworkFiles) -> Result<(), StageError> {
+    pub(super) fn configure_admission(&self, network: &NetworkFiles) -> Result<(), LabError> {
         if self.attestation_delay().is_none() {
             return Ok(());
         }
         let key_file = self.dir.join("admission.key");
         std::fs::write(&key_file, hex::encode(rand::random::<[u8; 32]>()))
-            .map_err(StageError::setup("the admission key file"))?;
+            .map_err(LabError::setup("the admission key file"))?;
         set_key(&network.config, "admission", &json!({"new": "invited", "key_file": key_file}))
     }
 
     /// Asks the running provisioner for an invitation for all servers. Does nothing without admission.
-    pub(super) async fn invite(&self, network: &NetworkFiles) -> Result<(), StageError> {
+    pub(super) async fn invite(&self, network: &NetworkFiles) -> Result<(), LabError> {
         let mut log = Vec::new();
         for _ in 0..self.attestation_delay().map_or(0, |_| INVITE_TRIES) {
             let mut invite = Command::new(&self.programs.provisioner);
@@ -43,10 +43,10 @@ impl BenchRun<'_> {
                 .args(["invite", "*", "--uses", "1000000", "--valid-for", "1d", "--config"])
                 .arg(&network.config);
             let run = invite.arg("--choria-config").arg(&network.choria_config).output().await;
-            let run = run.map_err(|source| StageError::Start { name: "invite".to_owned(), source })?;
+            let run = run.map_err(|source| LabError::Start { name: "invite".to_owned(), source })?;
             if run.status.success() {
                 return std::fs::write(self.dir.join(INVITATION), run.stdout)
-                    .map_err(StageError::setup("the invitation"));
+                    .map_err(LabError::setup("the invitation"));
             }
             log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -54,7 +54,7 @@ impl BenchRun<'_> {
         if log.is_empty() {
             Ok(())
         } else {
-            Err(StageError::Ended { how: "`quartermaster invite` failed".to_owned(), log })
+            Err(LabError::Ended { how: "`quartermaster invite` failed".to_owned(), log })
         }
     }
 

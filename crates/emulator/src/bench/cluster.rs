@@ -6,7 +6,7 @@ use tokio::process::Command;
 
 use super::files::set_key;
 use super::measure::{BenchNetwork, BenchRun, Children};
-use crate::stage::{Samples, StageError, free_port};
+use crate::stage::{LabError, Samples, free_port};
 
 impl BenchRun<'_> {
     /// The number of provisioners of this run. Another program that is measured for comparison runs alone.
@@ -26,7 +26,7 @@ impl BenchRun<'_> {
         &self,
         setup: &BenchNetwork,
         children: &mut Children,
-    ) -> Result<Vec<u16>, StageError> {
+    ) -> Result<Vec<u16>, LabError> {
         let (network, mut ports) = (&setup.network, Vec::new());
         for number in 2..=self.instances() {
             let (name, port) = (format!("provisioner{number}"), free_port()?);
@@ -36,7 +36,7 @@ impl BenchRun<'_> {
                 .map(|text| text + format!("identity = {name}.example.net\n").as_str())
                 .and_then(|text| std::fs::write(&choria, text))
                 .and_then(|()| std::fs::copy(&network.config, &config))
-                .map_err(StageError::setup("the configuration"))?;
+                .map_err(LabError::setup("the configuration"))?;
             // Each instance needs a port and a state directory of its own. The configuration that `quartermaster
             // init` writes has both `listen` and `state_dir`.
             set_key(&config, "listen", &serde_json::Value::Null)?;
@@ -52,7 +52,7 @@ impl BenchRun<'_> {
             let knows_all = async |port| {
                 Samples::get(port).await.is_some_and(|samples| samples.sum(MEMBERS_METRIC) >= all)
             };
-            let is_sharing = async || knows_all(*port).await && knows_all(setup.monitor).await;
+            let is_sharing = async || knows_all(*port).await && knows_all(setup.metrics_port).await;
             peer.wait_until("the Quartermaster instances did not form a cluster", is_sharing).await?;
         }
         Ok(ports)

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::measure::BenchRun;
 use crate::emulate::NetworkFiles;
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 /// The instance reads changed rules within this time. It then starts to compare servers by itself, but `diff`
 /// doesn't use those results, so the wait gives it no head start.
@@ -18,15 +18,15 @@ const RULES_RELOAD_TIME: Duration = Duration::from_millis(1500);
 impl BenchRun<'_> {
     /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start
     /// of the command to its end. It is an error unless the command finds that change for all of them.
-    pub(super) async fn time_diff(&self, network: &NetworkFiles) -> Result<Option<f64>, StageError> {
+    pub(super) async fn time_diff(&self, network: &NetworkFiles) -> Result<Option<f64>, LabError> {
         if !self.setting.diff || self.other_provisioner.is_some() {
             return Ok(None);
         }
 
         // In this network, `helper` is the file of the rules. The new line extends its last rule.
-        let rules = std::fs::read_to_string(&network.helper).map_err(StageError::setup("the rules"))?;
+        let rules = std::fs::read_to_string(&network.helper).map_err(LabError::setup("the rules"))?;
         let changed = rules + "    configuration: {loglevel: warn}\n";
-        std::fs::write(&network.helper, changed).map_err(StageError::setup("the rules"))?;
+        std::fs::write(&network.helper, changed).map_err(LabError::setup("the rules"))?;
         tokio::time::sleep(RULES_RELOAD_TIME).await;
 
         let mut command = Command::new(&self.programs.provisioner);
@@ -34,7 +34,7 @@ impl BenchRun<'_> {
         command.args(["diff", "node*", "--json", "--config"]).arg(&network.config).kill_on_drop(true);
         let began = Instant::now();
         let output =
-            command.output().await.map_err(|source| StageError::Start { name: "diff".to_owned(), source })?;
+            command.output().await.map_err(|source| LabError::Start { name: "diff".to_owned(), source })?;
         let took = began.elapsed();
 
         let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -44,7 +44,7 @@ impl BenchRun<'_> {
         if !reports_change {
             let log = [output.stdout, output.stderr]
                 .map(|text| String::from_utf8_lossy(&text).chars().take(500).collect());
-            return Err(StageError::Ended {
+            return Err(LabError::Ended {
                 how: "`quartermaster diff` did not report the change to the rules".to_owned(),
                 log: log.into(),
             });

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tokio::process::Command;
 
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 /// The command of these words with the placeholders replaced.
 pub(super) fn command_with_values(words: &[String], values: &[(&str, &str)]) -> Command {
@@ -18,7 +18,7 @@ pub(super) fn command_with_values(words: &[String], values: &[(&str, &str)]) -> 
 }
 
 /// Sets a top-level key of the provisioner's configuration. Null removes it.
-pub(crate) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
+pub(crate) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), LabError> {
     // The old entry is the key's line and the indented lines after it. The new one is appended as JSON, which
     // is valid YAML.
     let mut is_in_old_entry = false;
@@ -31,25 +31,25 @@ pub(crate) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Resu
         let kept_lines: Vec<&str> = text.lines().filter(is_kept).collect();
         kept_lines.join("\n") + &if value.is_null() { "\n".to_owned() } else { format!("\n{key}: {value}\n") }
     });
-    changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
+    changed.and_then(|text| std::fs::write(file, text)).map_err(LabError::setup("the configuration"))
 }
 
 /// Replaces text in a file that `init` has written. It is an error if the file doesn't contain it.
-pub(super) fn replace_in(file: &Path, old: &str, new: &str) -> Result<(), StageError> {
+pub(super) fn replace_in(file: &Path, old: &str, new: &str) -> Result<(), LabError> {
     let replaced = std::fs::read_to_string(file).and_then(|text| {
         if !text.contains(old) {
             return Err(std::io::Error::other(format!("{} does not contain {old:?}", file.display())));
         }
         std::fs::write(file, text.replace(old, new))
     });
-    replaced.map_err(StageError::setup("the configuration"))
+    replaced.map_err(LabError::setup("the configuration"))
 }
 
-pub(super) fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
+pub(super) fn write_script(file: &Path, text: &str) -> Result<(), LabError> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::write(file, format!("#!/bin/sh\n{text}\n"))
         .and_then(|()| std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o755)))
-        .map_err(StageError::setup("the helper"))
+        .map_err(LabError::setup("the helper"))
 }
 
 #[cfg(test)]

@@ -9,14 +9,14 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::StagingMode;
+use super::CanaryMode;
 use super::files::{set_key, write_script};
 use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, HELPER_MARGIN, wait_for_warm_up_fleet};
 use super::probe::Probe;
 use super::rules::NAMES;
 use crate::emulate::{NetworkFiles, ProgressLine};
 use crate::program;
-use crate::stage::{StageError, free_port, start_broker};
+use crate::stage::{LabError, free_port, start_broker};
 
 /// The default of `staging.max_unconfirmed`.
 const MAX_CANARY_LIMIT: usize = 2000;
@@ -35,8 +35,8 @@ END"#;
 
 impl BenchRun<'_> {
     /// Runs `init` and starts the brokers.
-    pub(crate) async fn set_up_with_init(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
-        let (port, monitor) = (free_port()?, free_port()?);
+    pub(crate) async fn set_up_with_init(&self, children: &mut Children) -> Result<BenchNetwork, LabError> {
+        let (port, metrics_port) = (free_port()?, free_port()?);
         let other_ports = (1..self.setting.brokers).map(|_| free_port());
         let ports = std::iter::once(Ok(port)).chain(other_ports).collect::<Result<Vec<_>, _>>()?;
         // A directory from `--keep` may have the network of an earlier run.
@@ -49,17 +49,17 @@ impl BenchRun<'_> {
         let mut init = if self.programs.has_init {
             Command::new(&self.programs.provisioner)
         } else {
-            Command::new(program("quartermaster").map_err(StageError::Program)?)
+            Command::new(program("quartermaster").map_err(LabError::Program)?)
         };
         let broker = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
-        let listen = format!("127.0.0.1:{monitor}");
+        let listen = format!("127.0.0.1:{metrics_port}");
         init.args(["init", "--broker", &broker, "--names", NAMES, "--listen", &listen, "--dir"]).arg(&dir);
         self.view.say(&format!("$ quartermaster init --broker {broker} --names '{NAMES}'"));
         let run =
-            init.output().await.map_err(|source| StageError::Start { name: "init".to_owned(), source })?;
+            init.output().await.map_err(|source| LabError::Start { name: "init".to_owned(), source })?;
         if !run.status.success() {
             let log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
-            return Err(StageError::Ended {
+            return Err(LabError::Ended {
                 how: format!("`quartermaster init` ended with {}", run.status),
                 log,
             });
@@ -68,7 +68,7 @@ impl BenchRun<'_> {
             ["provisioner.yaml", "choria.cfg", "rules.yaml"].map(|name| dir.join("provisioner").join(name));
         set_key(&config, "workers", &self.setting.workers.into())?;
         self.start_brokers(&dir, &ports, children).await?;
-        Ok(BenchNetwork { network: NetworkFiles { dir, config, choria_config, helper }, monitor, port })
+        Ok(BenchNetwork { network: NetworkFiles { dir, config, choria_config, helper }, metrics_port, port })
     }
 
     /// Starts a broker on each port, with the certificate that `init` made for it. Several brokers form a
@@ -78,7 +78,7 @@ impl BenchRun<'_> {
         network: &Path,
         ports: &[u16],
         children: &mut Children,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let routes = ports.iter().map(|_| free_port()).collect::<Result<Vec<_>, _>>()?;
         let urls = json!(routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect::<Vec<_>>());
         for (port, route) in ports.iter().zip(&routes) {
@@ -105,7 +105,7 @@ impl BenchRun<'_> {
             let file = dir.join("nats-server.conf");
             std::fs::create_dir_all(&dir)
                 .and_then(|()| std::fs::write(&file, text.join("\n") + "\n"))
-                .map_err(StageError::setup("the broker's configuration"))?;
+                .map_err(LabError::setup("the broker's configuration"))?;
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(file);
             children.enable_monitoring(&mut command)?;
@@ -120,7 +120,7 @@ impl BenchRun<'_> {
 
     /// Changes only what the setting asks for. Another provisioner has no rules, and gets the shell helper
     /// instead.
-    pub(super) fn adapt_init_config(&self, setup: &BenchNetwork) -> Result<(), StageError> {
+    pub(super) fn adapt_init_config(&self, setup: &BenchNetwork) -> Result<(), LabError> {
         let (setting, config) = (self.setting, &setup.network.config);
         let mut changes = Vec::new();
         if setting.helper != "rules" || self.other_provisioner.is_some() {
@@ -135,14 +135,14 @@ impl BenchRun<'_> {
             // The file stays executable when its text is replaced.
             if ["python", "preload"].contains(&setting.helper.as_str()) {
                 std::fs::write(&helper, PYTHON_HELPER.replace("REPLY", &reply))
-                    .map_err(StageError::setup("the helper"))?;
+                    .map_err(LabError::setup("the helper"))?;
             }
             changes.extend([("rules", Value::Null), ("helper", json!(helper))]);
 
             if setting.helper == "preload" && self.other_provisioner.is_none() {
                 let wrapper = self.dir.join("preload.py");
                 write_script(&wrapper, "")?;
-                std::fs::write(&wrapper, PRELOAD).map_err(StageError::setup("the helper"))?;
+                std::fs::write(&wrapper, PRELOAD).map_err(LabError::setup("the helper"))?;
 
                 let command = format!("'{}' '{}'", wrapper.display(), helper.display());
                 changes.extend([("helper", json!(command)), ("helper_protocol", json!("provider"))]);
@@ -150,15 +150,15 @@ impl BenchRun<'_> {
         }
         if self.other_provisioner.is_some() {
             changes.extend([
-                ("monitor_port", json!(setup.monitor)),
+                ("monitor_port", json!(setup.metrics_port)),
                 ("logfile", json!(self.dir.join("other.log"))),
             ]);
         }
-        if setting.staging != StagingMode::Fleet {
+        if setting.staging != CanaryMode::Fleet {
             // `renewal` and `duplicates` need the fleet connection, so they are removed with it.
             changes.extend(["fleet", "renewal", "duplicates"].map(|key| (key, Value::Null)));
         }
-        changes.extend((setting.staging == StagingMode::Off).then(|| ("staging", json!({"enabled": false}))));
+        changes.extend((setting.staging == CanaryMode::Off).then(|| ("staging", json!({"enabled": false}))));
         changes.extend(
             (self.instances() > 1)
                 .then(|| ("cluster", json!({"mode": "shared", "replicas": setting.brokers}))),
@@ -173,7 +173,7 @@ impl BenchRun<'_> {
         network: &NetworkFiles,
         probe: &mut Probe,
         children: &mut Children,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         if !self.setting.proven || self.other_provisioner.is_some() {
             return Ok(());
         }
@@ -190,8 +190,8 @@ impl BenchRun<'_> {
 }
 
 /// What the rules of `init` decide, for a helper.
-fn helper_reply(setup: &BenchNetwork) -> Result<String, StageError> {
-    let config = std::fs::read_to_string(&setup.network.config).map_err(StageError::setup("the helper"))?;
+fn helper_reply(setup: &BenchNetwork) -> Result<String, LabError> {
+    let config = std::fs::read_to_string(&setup.network.config).map_err(LabError::setup("the helper"))?;
     let issuer = config
         .lines()
         .find_map(|line| line.strip_prefix("jwt_verify_cert: "))

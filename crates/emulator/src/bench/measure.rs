@@ -19,10 +19,10 @@ use super::figures::{Consumption, RunFigures};
 use super::files::{command_with_values, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
 use super::progress::{FleetOutput, logged_progress, why_never_in_service};
-use super::{BenchSetting, StagingMode};
+use super::{BenchSetting, CanaryMode};
 use crate::emulate::{NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare};
 use crate::stage::{
-    ChildProcess, ProgressView, ProvisioningProgress, Samples, StageError, Usage, free_port, start_broker,
+    ChildProcess, LabError, ProgressView, ProvisioningProgress, Samples, Usage, free_port, start_broker,
 };
 
 /// The provisioner finishes its current work before it stops.
@@ -61,7 +61,7 @@ pub(crate) struct Children {
     pub(super) warm_up_fleet: Option<ChildProcess>,
     /// The other brokers of a cluster.
     pub(super) brokers: Vec<ChildProcess>,
-    monitor_ports: Vec<u16>,
+    broker_monitor_ports: Vec<u16>,
 }
 
 impl Children {
@@ -71,32 +71,31 @@ impl Children {
         for running in fleets.chain(&mut self.peers).chain(others).chain(&mut self.brokers) {
             running.stop(STOP_GRACE).await;
         }
-        self.monitor_ports.clear();
+        self.broker_monitor_ports.clear();
     }
 
     /// Makes a nats-server show its counters, on the address on which it listens.
-    pub(super) fn enable_monitoring(&mut self, broker: &mut Command) -> Result<(), StageError> {
+    pub(super) fn enable_monitoring(&mut self, broker: &mut Command) -> Result<(), LabError> {
         let port = free_port()?;
         broker.args(["--http_port", &port.to_string()]);
-        self.monitor_ports.push(port);
+        self.broker_monitor_ports.push(port);
         Ok(())
     }
 
     /// Fails, with the end of the provisioner's log, if a fleet will never be in service.
-    fn check_progress(&self, fleet: &ProgressLine, failures: u64) -> Result<(), StageError> {
+    fn check_progress(&self, fleet: &ProgressLine, failures: u64) -> Result<(), LabError> {
         let Some(how) = why_never_in_service(fleet, failures) else { return Ok(()) };
         let log = self.provisioner.as_ref().map(|provisioner| provisioner.tail(5));
-        Err(StageError::Ended { how, log: log.unwrap_or_default() })
+        Err(LabError::Ended { how, log: log.unwrap_or_default() })
     }
 
     /// The CPU time of all instances and their helpers so far.
     pub(super) fn cpu_time(&self) -> Duration {
-        let [instances, _] = self.usage();
+        let instances = self.usage().instances;
         instances.cpu + instances.children_cpu
     }
 
-    /// The usage of all instances together, and that of the broker.
-    fn usage(&self) -> [Usage; 2] {
+    fn usage(&self) -> RunUsage {
         let mut all = usage(self.provisioner.as_ref());
         for peer in self.peers.iter().filter_map(ChildProcess::usage) {
             (all.cpu, all.children_cpu) = (all.cpu + peer.cpu, all.children_cpu + peer.children_cpu);
@@ -106,14 +105,20 @@ impl Children {
         // A helper that keeps running is not among the children that have ended.
         let instances = self.provisioner.iter().chain(&self.peers);
         all.children_cpu += instances.map(ChildProcess::running_children_cpu).sum::<Duration>();
-        [all, usage(self.broker.as_ref())]
+        RunUsage { instances: all, broker: usage(self.broker.as_ref()) }
     }
+}
+
+#[derive(Default)]
+struct RunUsage {
+    instances: Usage,
+    broker: Usage,
 }
 
 /// The network of a run and its ports.
 pub(crate) struct BenchNetwork {
     pub(crate) network: NetworkFiles,
-    pub(crate) monitor: u16,
+    pub(crate) metrics_port: u16,
     pub(crate) port: u16,
 }
 
@@ -133,7 +138,7 @@ impl BenchRun<'_> {
         &mut self,
         setup: &BenchNetwork,
         children: &mut Children,
-    ) -> Result<RunFigures, StageError> {
+    ) -> Result<RunFigures, LabError> {
         let network = &setup.network;
         if self.setting.measures_discovery() {
             // The servers start first, so the provisioner misses their startup events and has to search.
@@ -145,7 +150,7 @@ impl BenchRun<'_> {
             self.follow_fleet(
                 fleet,
                 probe,
-                [Usage::default(); 2],
+                RunUsage::default(),
                 Some(Delivered::default()),
                 network,
                 children,
@@ -168,14 +173,14 @@ impl BenchRun<'_> {
             // The figures leave out the warm-up: its response times are dropped, and the messages and the
             // usage so far are subtracted later.
             probe.clear_response_times();
-            let delivered = count_deliveries(&children.monitor_ports).await;
+            let delivered = count_deliveries(&children.broker_monitor_ports).await;
             let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
             self.follow_fleet(fleet, probe, before, delivered, network, children).await
         }
     }
 
-    pub(crate) async fn set_up_network(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
+    pub(crate) async fn set_up_network(&self, children: &mut Children) -> Result<BenchNetwork, LabError> {
         if self.setting.network == "init" {
             let setup = self.set_up_with_init(children).await?;
             self.configure_admission(&setup.network)?;
@@ -185,11 +190,11 @@ impl BenchRun<'_> {
             self.adapt_init_config(&setup)?;
             return Ok(setup);
         }
-        let (port, monitor) = (free_port()?, free_port()?);
+        let (port, metrics_port) = (free_port()?, free_port()?);
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{port}"),
             workers: Some(self.setting.workers),
-            monitor_port: Some(monitor),
+            monitor_port: Some(metrics_port),
             ..PrepareSettings::default()
         };
         let prepared = prepare(self.dir, &settings)?;
@@ -201,11 +206,11 @@ impl BenchRun<'_> {
         self.configure_admission(&network)?;
         self.configure(&network)?;
         children.broker = Some(self.start_broker(&prepared, port, children).await?);
-        Ok(BenchNetwork { network, monitor, port })
+        Ok(BenchNetwork { network, metrics_port, port })
     }
 
     /// Writes the helper and state settings of this measurement.
-    fn configure(&self, network: &NetworkFiles) -> Result<(), StageError> {
+    fn configure(&self, network: &NetworkFiles) -> Result<(), LabError> {
         let setting = self.setting;
         // `exec` is a process for each server, and `provider` one that keeps running. `static.sh` prints a
         // fixed reply, which won't do with x509, where each server needs its own certificate.
@@ -246,11 +251,11 @@ impl BenchRun<'_> {
             set_key(&network.config, "cluster", &serde_json::json!({"mode": "shared"}))?;
         }
         match setting.staging {
-            StagingMode::Off if self.other_provisioner.is_none() => {
+            CanaryMode::Off if self.other_provisioner.is_none() => {
                 set_key(&network.config, "staging", &serde_json::json!({"enabled": false}))
             }
             // This adds the fleet connection, with which the provisioner pings running servers.
-            StagingMode::Fleet if self.other_provisioner.is_none() => {
+            CanaryMode::Fleet if self.other_provisioner.is_none() => {
                 std::fs::read_to_string(network.dir.join("fleet.yaml"))
                     .and_then(|fleet_section| {
                         std::fs::write(
@@ -258,7 +263,7 @@ impl BenchRun<'_> {
                             std::fs::read_to_string(&network.config)? + &fleet_section,
                         )
                     })
-                    .map_err(StageError::setup("the configuration"))
+                    .map_err(LabError::setup("the configuration"))
             }
             _ => Ok(()),
         }
@@ -269,7 +274,7 @@ impl BenchRun<'_> {
         prepared: &PreparedNetworks,
         port: u16,
         children: &mut Children,
-    ) -> Result<ChildProcess, StageError> {
+    ) -> Result<ChildProcess, LabError> {
         let mut command = if let Some(words) = &self.programs.broker {
             let nats_config = prepared.broker_config.to_string_lossy();
             let choria = prepared.choria_broker_config.to_string_lossy();
@@ -294,8 +299,8 @@ impl BenchRun<'_> {
         &self,
         setup: &BenchNetwork,
         children: &mut Children,
-    ) -> Result<Probe, StageError> {
-        let BenchNetwork { network, monitor, port } = setup;
+    ) -> Result<Probe, LabError> {
+        let BenchNetwork { network, metrics_port, port } = setup;
         let command = if let Some(words) = self.other_provisioner {
             let (config, choria) =
                 (network.config.to_string_lossy(), network.choria_config.to_string_lossy());
@@ -310,13 +315,13 @@ impl BenchRun<'_> {
             self.quartermaster_command(&network.config, &network.choria_config)
         };
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
-        Samples::wait(provisioner, *monitor).await?;
+        Samples::wait(provisioner, *metrics_port).await?;
         let peers = self.start_peers(setup, children).await?;
         // The probe also times `status` requests, which only Quartermaster answers. It has no credentials, which
         // other brokers require. The requests would make a first provisioning look more costly than a renewal.
         let skips_status = self.renews() || self.setting.skips_status;
         let has_control = self.other_provisioner.is_none() && self.programs.broker.is_none() && !skips_status;
-        Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
+        Ok(Probe::new(*metrics_port, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
 
     pub(super) fn start(
@@ -324,7 +329,7 @@ impl BenchRun<'_> {
         name: &str,
         mut command: Command,
         piped: bool,
-    ) -> Result<ChildProcess, StageError> {
+    ) -> Result<ChildProcess, LabError> {
         command.current_dir(self.dir);
         ChildProcess::start(name, command, self.dir, piped)
     }
@@ -349,7 +354,7 @@ impl BenchRun<'_> {
         network: &NetworkFiles,
         probe: &mut Probe,
         children: &mut Children,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let servers = self.setting.warm_up;
         if servers == 0 {
             return Ok(());
@@ -363,11 +368,7 @@ impl BenchRun<'_> {
         wait_for_warm_up_fleet("the warm-up servers were not provisioned", probe, children, is_done).await
     }
 
-    fn start_fleet(
-        &self,
-        network: &NetworkFiles,
-        children: &mut Children,
-    ) -> Result<FleetOutput, StageError> {
+    fn start_fleet(&self, network: &NetworkFiles, children: &mut Children) -> Result<FleetOutput, LabError> {
         let setting = self.setting;
         let mut command = self.fleet_command(network, setting.servers, "node{}.example.net");
         let millis = |time: Duration| format!("{}ms", whole_ms(time));
@@ -385,10 +386,8 @@ impl BenchRun<'_> {
             command.args(["--fault", fault]);
         }
         let fleet = children.fleet.insert(self.start("fleet", command, true)?);
-        FleetOutput::of(fleet).ok_or_else(|| StageError::Ended {
-            how: "the emulator has no stdout".to_owned(),
-            log: Vec::new(),
-        })
+        FleetOutput::of(fleet)
+            .ok_or_else(|| LabError::Ended { how: "the emulator has no stdout".to_owned(), log: Vec::new() })
     }
 
     /// The disk space of the first instance's state, if it has any.
@@ -404,18 +403,18 @@ impl BenchRun<'_> {
         &mut self,
         mut fleet: FleetOutput,
         mut probe: Probe,
-        usage_before: [Usage; 2],
+        usage_before: RunUsage,
         delivered_before: Option<Delivered>,
         network: &NetworkFiles,
         children: &mut Children,
-    ) -> Result<RunFigures, StageError> {
+    ) -> Result<RunFigures, LabError> {
         let baseline = probe.latest().clone();
         let increase = |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
         let servers = self.setting.servers as u64;
         let end = Instant::now() + self.setting.timeout;
         let mut ticks = tokio::time::interval(SAMPLE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut lone, mut all_back_at): (Option<FleetOutput>, Option<Instant>) = (None, None);
+        let (mut late_server, mut all_serving_at): (Option<FleetOutput>, Option<Instant>) = (None, None);
         let mut most_waiting = 0;
         loop {
             tokio::select! {
@@ -432,26 +431,26 @@ impl BenchRun<'_> {
                         failures: increase(&probe, FAILURES),
                         helper_runs: increase(&probe, HELPER_RUNS),
                     });
-                    if self.setting.lone && lone.is_none() && fleet.all_started() {
+                    if self.setting.lone && late_server.is_none() && fleet.all_started() {
                         let command = self.fleet_command(network, 1, "lone{}.example.net");
-                        lone = FleetOutput::of(children.late_server.insert(self.start("lone", command, true)?));
+                        late_server = FleetOutput::of(children.late_server.insert(self.start("lone", command, true)?));
                     }
                     if stats.provisioned == servers {
-                        all_back_at.get_or_insert_with(Instant::now);
+                        all_serving_at.get_or_insert_with(Instant::now);
                     } else if self.setting.fault.is_empty() {
                         children.check_progress(&fleet.latest, increase(&probe, FAILURES))?;
                     } else if stats.provisioned + stats.stopped + stats.vanished == servers {
                         break;
                     }
                 }
-                () = read_optional_progress(lone.as_mut()) => {}
+                () = read_optional_progress(late_server.as_mut()) => {}
                 _ = ticks.tick() => {
                     probe.sample().await;
                     most_waiting = most_waiting.max(to_count(probe.latest().sum("choria_provisioner_work_queue_entries")));
-                    let lone_done = lone.as_ref().is_none_or(|lone| lone.latest.totals.provisioned == 1);
+                    let is_late_server_done = late_server.as_ref().is_none_or(|late_server| late_server.latest.totals.provisioned == 1);
                     let confirmed = increase(&probe, CONFIRMED) >= servers
-                        && increase(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
-                    if lone_done && all_back_at.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_TIMEOUT) {
+                        && increase(&probe, PROVISIONED) >= servers + u64::from(late_server.is_some());
+                    if is_late_server_done && all_serving_at.is_some_and(|since| confirmed || since.elapsed() >= CONFIRM_TIMEOUT) {
                         break;
                     }
                 }
@@ -459,16 +458,17 @@ impl BenchRun<'_> {
             }
         }
         self.view.clear();
-        let ([provisioner, broker], fleet_usage) = (children.usage(), usage(children.fleet.as_ref()));
+        let (RunUsage { instances, broker }, fleet_usage) =
+            (children.usage(), usage(children.fleet.as_ref()));
         // Servers that started before the provisioner are timed from the first request, not from their start.
         let elapsed = if self.setting.measures_discovery() {
-            fleet.latest.times.served_ms
+            fleet.latest.times.first_request_to_configured_ms
         } else {
-            fleet.latest.times.worked_ms
+            fleet.latest.times.start_to_configured_ms
         };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
         let configured = fleet.latest.totals.configures.min(servers) as f64;
-        let delivered = count_deliveries(&children.monitor_ports).await.zip(delivered_before);
+        let delivered = count_deliveries(&children.broker_monitor_ports).await.zip(delivered_before);
         let per_server = |now: u64, before: u64| now.saturating_sub(before) as f64 / servers as f64;
         let figures = RunFigures {
             servers,
@@ -479,15 +479,16 @@ impl BenchRun<'_> {
             helper_runs: increase(&probe, HELPER_RUNS),
             median_attempt_ms: fleet.latest.times.median_attempt_ms,
             elapsed_s,
-            serving_s: Duration::from_millis(fleet.latest.times.back_ms.unwrap_or(0)).as_secs_f64(),
+            serving_s: Duration::from_millis(fleet.latest.times.start_to_serving_ms.unwrap_or(0))
+                .as_secs_f64(),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
-            provisioner: Consumption::between(usage_before[0], provisioner),
-            helpers_cpu_s: provisioner
+            provisioner: Consumption::between(usage_before.instances, instances),
+            helpers_cpu_s: instances
                 .children_cpu
-                .saturating_sub(usage_before[0].children_cpu)
+                .saturating_sub(usage_before.instances.children_cpu)
                 .as_secs_f64(),
             journal_mib: self.journal_mib(network),
-            broker: Consumption::between(usage_before[1], broker),
+            broker: Consumption::between(usage_before.broker, broker),
             fleet: Consumption::between(Usage::default(), fleet_usage),
             deliveries_per_server: delivered.map(|(now, before)| per_server(now.messages, before.messages)),
             delivered_kb_per_server: delivered.map(|(now, before)| per_server(now.bytes, before.bytes) / 1e3),
@@ -498,8 +499,8 @@ impl BenchRun<'_> {
             metrics_answer: probe.metrics_answer(),
             control_answer: probe.control_answer(),
             diff_s: self.time_diff(network).await?,
-            lone_s: lone
-                .and_then(|lone| lone.latest.times.worked_ms)
+            lone_s: late_server
+                .and_then(|late_server| late_server.latest.times.start_to_configured_ms)
                 .map(|ms| Duration::from_millis(ms).as_secs_f64()),
             renewal: None,
             restart: None,
@@ -523,7 +524,7 @@ pub(super) async fn wait_for_warm_up_fleet(
     probe: &mut Probe,
     children: &Children,
     is_done: impl Fn(&ProgressLine, &Probe) -> bool,
-) -> Result<(), StageError> {
+) -> Result<(), LabError> {
     let Some(fleet) = &children.warm_up_fleet else { return Ok(()) };
     let deadline = Instant::now() + WARM_UP_TIMEOUT;
 
@@ -544,14 +545,14 @@ fn usage(running: Option<&ChildProcess>) -> Usage {
     running.and_then(ChildProcess::usage).unwrap_or_default()
 }
 
-async fn wait_for_exit(running: Option<&mut ChildProcess>) -> StageError {
+async fn wait_for_exit(running: Option<&mut ChildProcess>) -> LabError {
     match running {
         Some(running) => running.exited().await,
         None => std::future::pending().await,
     }
 }
 
-async fn read_progress(fleet: &mut FleetOutput, children: &mut Children) -> Result<(), StageError> {
+async fn read_progress(fleet: &mut FleetOutput, children: &mut Children) -> Result<(), LabError> {
     if fleet.next().await { Ok(()) } else { Err(wait_for_exit(children.fleet.as_mut()).await) }
 }
 

@@ -37,7 +37,7 @@ use serde::{Serialize, Serializer};
 
 use self::report::{BenchReport, MachineInfo, StagingRuns, Versions};
 use crate::program;
-use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+use crate::stage::{LabError, NatsServerArg, ProgressView, block_on, until_interrupted, work_dir};
 
 /// Arguments of `quartermaster-lab bench`.
 #[derive(Debug, Clone, clap::Args)]
@@ -50,7 +50,7 @@ pub struct BenchArgs {
     /// Modes to compare: with a canary rollout (on), without (off), or with a canary rollout and the fleet
     /// connection (fleet). The first mode is reported in full [default: on,off,fleet; with --sweep or --broker: on]
     #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
-    staging: Vec<StagingMode>,
+    staging: Vec<CanaryMode>,
     /// Also benchmark the provisioner that this command starts, alternating with Quartermaster; {config} and
     /// {choria_config} are replaced with the paths of its configuration files
     #[arg(long, value_name = "CMD")]
@@ -133,11 +133,11 @@ fn check_options(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
         kind if args.setting.diff && (kind != "init" || helper != "rules") => {
             return Err("--diff needs --network init and --helper rules".to_owned());
         }
-        kind if args.setting.renew && (kind != "init" || args.staging != [StagingMode::Fleet]) => {
+        kind if args.setting.renew && (kind != "init" || args.staging != [CanaryMode::Fleet]) => {
             return Err("--renew needs --network init and --staging fleet".to_owned());
         }
         kind if (args.setting.restart || args.setting.two_networks)
-            && (kind != "init" || helper != "rules" || args.staging != [StagingMode::Fleet]) =>
+            && (kind != "init" || helper != "rules" || args.staging != [CanaryMode::Fleet]) =>
         {
             return Err(
                 "--restart and --two-networks need --network init, --helper rules and --staging fleet"
@@ -173,13 +173,13 @@ async fn bench(
     args: &BenchArgs,
     against: Option<Vec<String>>,
     broker: Option<Vec<String>>,
-) -> Result<Exit, StageError> {
+) -> Result<Exit, LabError> {
     let nats_server = match &broker {
         Some(_) => PathBuf::new(),
         None => args.nats_server.find().await?,
     };
-    let provisioner = program("quartermaster").map_err(StageError::Program)?;
-    let lab = program("quartermaster-lab").map_err(StageError::Program)?;
+    let provisioner = program("quartermaster").map_err(LabError::Program)?;
+    let lab = program("quartermaster-lab").map_err(LabError::Program)?;
     let programs = BenchPrograms { has_init: false, provisioner, lab, nats_server, broker };
     let mut bench = BenchRunner { args, programs, against, children: Children::default() };
     let outcome = until_interrupted(Box::pin(bench.run_measurement())).await;
@@ -198,7 +198,7 @@ struct BenchRunner<'a> {
 
 impl BenchRunner<'_> {
     /// Runs the requested measurement. Returns the text to print and whether all runs succeeded.
-    async fn run_measurement(&mut self) -> Result<(String, bool), StageError> {
+    async fn run_measurement(&mut self) -> Result<(String, bool), LabError> {
         let args = self.args;
         let as_json = |value: serde_json::Result<String>| value.unwrap_or_default();
         if let Some(length) = args.soak {
@@ -220,7 +220,7 @@ impl BenchRunner<'_> {
             reports.push(self.report(servers).await?);
         }
         std::fs::write(&args.svg, chart::svg(&chart::panels(&reports)))
-            .map_err(StageError::setup("the chart"))?;
+            .map_err(LabError::setup("the chart"))?;
         let text = if args.json {
             as_json(serde_json::to_string(&serde_json::json!({ "sweep": reports })))
         } else {
@@ -230,12 +230,12 @@ impl BenchRunner<'_> {
         Ok((text, reports.iter().all(BenchReport::is_complete)))
     }
 
-    fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
+    fn setting(&self, servers: usize, staging: CanaryMode) -> BenchSetting {
         let setting = self.args.setting.clone();
         // With discovery, the warm-up servers would be found together with the measured ones. With the fleet
         // connection, they would be the few servers that the canary rollout tries first, and exit before they are
         // pinged. `--proven` provisions other servers first anyway.
-        let warm_up = if setting.measures_discovery() || setting.proven || staging == StagingMode::Fleet {
+        let warm_up = if setting.measures_discovery() || setting.proven || staging == CanaryMode::Fleet {
             0
         } else {
             setting.warm_up.min(servers)
@@ -243,8 +243,8 @@ impl BenchRunner<'_> {
         BenchSetting { servers, warm_up, staging, helper: absolute_program(&setting.helper), ..setting }
     }
 
-    async fn soak(&mut self, length: Duration) -> Result<self::soak::Soak, StageError> {
-        let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers, StagingMode::On) };
+    async fn soak(&mut self, length: Duration) -> Result<self::soak::Soak, LabError> {
+        let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers, CanaryMode::On) };
         let (machine, versions) = (MachineInfo::detect(), Versions::of(&self.programs, None));
         let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
         let mut view = ProgressView::new(length.as_secs());
@@ -266,14 +266,14 @@ impl BenchRunner<'_> {
         soak
     }
 
-    async fn report(&mut self, servers: usize) -> Result<BenchReport, StageError> {
+    async fn report(&mut self, servers: usize) -> Result<BenchReport, LabError> {
         let args = self.args;
         let (first, further_modes): (_, &[_]) = match args.staging.split_first() {
             Some((first, further_modes)) => (*first, further_modes),
             None if args.sweep.is_empty() && args.broker.is_none() => {
-                (StagingMode::On, &[StagingMode::Off, StagingMode::Fleet])
+                (CanaryMode::On, &[CanaryMode::Off, CanaryMode::Fleet])
             }
-            None => (StagingMode::On, &[]),
+            None => (CanaryMode::On, &[]),
         };
         let (setting, machine) = (self.setting(servers, first), MachineInfo::detect());
         let against = self.against.clone();
@@ -303,7 +303,7 @@ impl BenchRunner<'_> {
         setting: &BenchSetting,
         other_provisioner: Option<&[String]>,
         number: u32,
-    ) -> Result<RunFigures, StageError> {
+    ) -> Result<RunFigures, LabError> {
         let (name, title) = if other_provisioner.is_none() {
             let mode = setting.staging;
             (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
@@ -421,7 +421,7 @@ pub(crate) struct BenchSetting {
     pub(crate) lone: bool,
     /// One of the modes of `--staging`.
     #[arg(skip)]
-    pub(crate) staging: StagingMode,
+    pub(crate) staging: CanaryMode,
     /// Abort a run after this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_cfg_duration)]
     #[serde(skip)]
@@ -430,14 +430,14 @@ pub(crate) struct BenchSetting {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum StagingMode {
+pub(crate) enum CanaryMode {
     #[default]
     On,
     Off,
     Fleet,
 }
 
-impl StagingMode {
+impl CanaryMode {
     const fn label(self) -> &'static str {
         match self {
             Self::On => "with canary rollout",

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::files::replace_in;
 use super::measure::{BenchRun, Children};
 use crate::emulate::NetworkFiles;
-use crate::stage::{StageError, free_port};
+use crate::stage::{LabError, free_port};
 
 impl BenchRun<'_> {
     /// Other provisioners can't monitor several networks.
@@ -18,7 +18,7 @@ impl BenchRun<'_> {
         &self,
         network: &NetworkFiles,
         children: &mut Children,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         if !self.has_two_networks() {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use super::files::replace_in;
 use super::measure::{BenchRun, Children};
 use super::progress::FleetOutput;
 use crate::emulate::{NetworkFiles, ProgressLine};
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 /// The highest `renewal.rate`, in servers per minute.
 const MAX_RENEWAL_RATE: u32 = 6000;
@@ -38,7 +38,7 @@ pub(crate) struct RenewalFigures {
 
 impl BenchRun<'_> {
     /// Adds to the section `renewal` that `init` has written.
-    pub(super) fn configure_renewal(&self, network: &NetworkFiles) -> Result<(), StageError> {
+    pub(super) fn configure_renewal(&self, network: &NetworkFiles) -> Result<(), LabError> {
         if !self.renews() {
             return Ok(());
         }
@@ -61,7 +61,7 @@ impl BenchRun<'_> {
         network: &NetworkFiles,
         fleet: &mut FleetOutput,
         children: &Children,
-    ) -> Result<Option<RenewalFigures>, StageError> {
+    ) -> Result<Option<RenewalFigures>, LabError> {
         let servers = self.setting.servers as u64;
         if !self.renews() || fleet.latest.totals.provisioned < servers {
             return Ok(None);
@@ -93,7 +93,7 @@ impl BenchRun<'_> {
         let limit = self.setting.timeout;
         timeout(limit, measurement).await.unwrap_or_else(|_| {
             let log = children.provisioner.as_ref().map(|provisioner| provisioner.tail(20));
-            Err(StageError::TooLate {
+            Err(LabError::TooLate {
                 what: "the servers were not renewed",
                 limit,
                 log: log.unwrap_or_default(),
@@ -103,7 +103,7 @@ impl BenchRun<'_> {
 
     /// Waits until the servers have been configured this often, are back in service, and have had their authorization
     /// checks.
-    async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), StageError> {
+    async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), LabError> {
         let is_done = |ProgressLine { totals, times, .. }: &ProgressLine| {
             let are_checked = self.setting.skips_authorization_checks || times.asked >= count;
             totals.configures >= count && totals.provisioned == totals.servers && are_checked
@@ -123,7 +123,7 @@ impl BenchRun<'_> {
         names: &str,
         network: &NetworkFiles,
         fleet: &mut FleetOutput,
-    ) -> Result<Duration, StageError> {
+    ) -> Result<Duration, LabError> {
         self.view.say(&format!("$ quartermaster reprovision '{names}' --wait"));
         let mut command = Command::new(&self.programs.provisioner);
         command
@@ -140,16 +140,16 @@ impl BenchRun<'_> {
         };
         let took = began.elapsed();
 
-        let output = output.map_err(|source| StageError::Start { name: "reprovision".to_owned(), source })?;
+        let output = output.map_err(|source| LabError::Start { name: "reprovision".to_owned(), source })?;
         if !output.status.success() {
             let log = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
             let how = format!("`quartermaster reprovision` ended with {}", output.status);
-            return Err(StageError::Ended { how, log: log.into() });
+            return Err(LabError::Ended { how, log: log.into() });
         }
         Ok(took)
     }
 }
 
-fn fleet_has_ended() -> StageError {
-    StageError::Ended { how: "the emulator exited during the renewals".to_owned(), log: Vec::new() }
+fn fleet_has_ended() -> LabError {
+    LabError::Ended { how: "the emulator exited during the renewals".to_owned(), log: Vec::new() }
 }

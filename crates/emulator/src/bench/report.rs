@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::figures::{Ratio, RunFigures, Spread, ratios, spreads};
 use super::measure::BenchPrograms;
 use super::probe::Latency;
-use super::{BenchSetting, StagingMode};
+use super::{BenchSetting, CanaryMode};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct MachineInfo {
@@ -110,7 +110,7 @@ pub(super) struct BenchReport {
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct StagingRuns {
-    pub(super) mode: StagingMode,
+    pub(super) mode: CanaryMode,
     pub(super) runs: Vec<RunFigures>,
 }
 

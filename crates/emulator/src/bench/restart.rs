@@ -15,7 +15,7 @@ use super::files::replace_in;
 use super::measure::{BenchRun, Children, STOP_GRACE};
 use super::progress::FleetOutput;
 use crate::emulate::NetworkFiles;
-use crate::stage::{StageError, Usage};
+use crate::stage::{LabError, Usage};
 
 const STATUS_EVERY: Duration = Duration::from_secs(2);
 
@@ -34,7 +34,7 @@ impl BenchRun<'_> {
     }
 
     /// Adds a setting that depends on a fact to the rules of `init`.
-    pub(super) fn make_rules_read_facts(&self, network: &NetworkFiles) -> Result<(), StageError> {
+    pub(super) fn make_rules_read_facts(&self, network: &NetworkFiles) -> Result<(), LabError> {
         if !self.restarts() {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl BenchRun<'_> {
         network: &NetworkFiles,
         fleet: &mut FleetOutput,
         children: &mut Children,
-    ) -> Result<Option<RestartFigures>, StageError> {
+    ) -> Result<Option<RestartFigures>, LabError> {
         if !self.restarts() || fleet.latest.totals.provisioned < self.setting.servers as u64 {
             return Ok(None);
         }
@@ -60,7 +60,7 @@ impl BenchRun<'_> {
         tokio::select! {
             figures = self.restart(network, children) => figures.map(Some),
             () = read_all => {
-                Err(StageError::Ended { how: "the emulator exited during the restart".to_owned(), log: Vec::new() })
+                Err(LabError::Ended { how: "the emulator exited during the restart".to_owned(), log: Vec::new() })
             }
         }
     }
@@ -69,7 +69,7 @@ impl BenchRun<'_> {
         &self,
         network: &NetworkFiles,
         children: &mut Children,
-    ) -> Result<RestartFigures, StageError> {
+    ) -> Result<RestartFigures, LabError> {
         self.view.say("restarting the instance");
         if let Some(running) = &mut children.provisioner {
             running.stop(STOP_GRACE).await;
@@ -102,15 +102,15 @@ impl BenchRun<'_> {
         let log = ["warnings", "outlook"].iter().filter_map(|field| status.get(field)).map(Value::to_string);
         let what =
             "the restarted instance did not complete the preflight checks of all servers and become healthy";
-        Err(StageError::TooLate { what, limit: self.setting.timeout, log: log.collect() })
+        Err(LabError::TooLate { what, limit: self.setting.timeout, log: log.collect() })
     }
 
     /// Whether `quartermaster status` succeeds, and the instance's answer in what it prints.
-    async fn status(&self, network: &NetworkFiles) -> Result<(bool, Value), StageError> {
+    async fn status(&self, network: &NetworkFiles) -> Result<(bool, Value), LabError> {
         let mut command = Command::new(&self.programs.provisioner);
         command.args(["status", "--json", "--config"]).arg(&network.config).kill_on_drop(true);
         let output = command.output().await;
-        let output = output.map_err(|source| StageError::Start { name: "status".to_owned(), source })?;
+        let output = output.map_err(|source| LabError::Start { name: "status".to_owned(), source })?;
 
         let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         Ok((output.status.success(), printed.pointer("/answers/0").cloned().unwrap_or_default()))

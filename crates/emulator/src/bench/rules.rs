@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::files::{set_key, write_script};
 use crate::emulate::NetworkFiles;
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 pub(super) const NAMES: &str = "*.example.net";
 /// What the example helper `issuer.rb` decides, as far as rules can.
@@ -18,8 +18,8 @@ const RULES: &str = r#"rules:
 "#;
 
 /// Replaces the helper of a network of this kind.
-pub(super) fn use_rules(network: &NetworkFiles, kind: &str) -> Result<(), StageError> {
-    std::fs::write(network.dir.join("rules.yaml"), RULES).map_err(StageError::setup("the rules"))?;
+pub(super) fn use_rules(network: &NetworkFiles, kind: &str) -> Result<(), LabError> {
+    std::fs::write(network.dir.join("rules.yaml"), RULES).map_err(LabError::setup("the rules"))?;
     set_key(&network.config, "helper", &json!(null))?;
     // The helper has signed the certificates. Without it, the provisioner needs the CA.
     if kind == "x509" {
@@ -30,13 +30,13 @@ pub(super) fn use_rules(network: &NetworkFiles, kind: &str) -> Result<(), StageE
 }
 
 /// Writes the example helper for a network of this kind, and returns its command line.
-pub(super) fn example_helper(network: &NetworkFiles, kind: &str) -> Result<PathBuf, StageError> {
+pub(super) fn example_helper(network: &NetworkFiles, kind: &str) -> Result<PathBuf, LabError> {
     let dir = network.dir.display();
     let (source, arguments) = match kind {
         "x509" => (include_str!("../../../../examples/helpers/python/x509.py"), format!("--ca '{dir}'")),
         "issuer" => {
             let issuer = std::fs::read_to_string(network.dir.join("issuer.public"));
-            let issuer = issuer.map_err(StageError::setup("the helper"))?;
+            let issuer = issuer.map_err(LabError::setup("the helper"))?;
             (include_str!("../../../../examples/helpers/ruby/issuer.rb"), format!("--issuer {issuer}"))
         }
         _ => return Ok(network.dir.join("static.sh")),
@@ -44,7 +44,7 @@ pub(super) fn example_helper(network: &NetworkFiles, kind: &str) -> Result<PathB
     let file = network.dir.join("example");
     // The mode stays when the text is replaced.
     write_script(&file, "")?;
-    std::fs::write(&file, source).map_err(StageError::setup("the helper"))?;
+    std::fs::write(&file, source).map_err(LabError::setup("the helper"))?;
     Ok(format!("'{}' {arguments} --domain example.net --brokers nats://localhost:4222", file.display())
         .into())
 }

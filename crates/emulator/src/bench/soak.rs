@@ -11,7 +11,7 @@ use super::BenchSetting;
 use super::files::set_key;
 use super::measure::{BenchRun, Children, STOP_GRACE};
 use super::report::{MachineInfo, Versions, number, row};
-use crate::stage::{ProvisioningProgress, StageError, Usage};
+use crate::stage::{LabError, ProvisioningProgress, Usage};
 
 /// A wave starts later if the previous one is not provisioned yet.
 const WAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -137,7 +137,7 @@ impl BenchRun<'_> {
         machine: MachineInfo,
         versions: Versions,
         children: &mut Children,
-    ) -> Result<Soak, StageError> {
+    ) -> Result<Soak, LabError> {
         let setup = self.set_up_network(children).await?;
         let network = &setup.network;
         // Failed servers are retried quickly, so that a wave ends in time.
@@ -195,7 +195,7 @@ impl BenchRun<'_> {
     }
 }
 
-async fn sample(children: &mut Children, samples: &mut ResourceSamples) -> Result<(), StageError> {
+async fn sample(children: &mut Children, samples: &mut ResourceSamples) -> Result<(), LabError> {
     let Some(provisioner) = &mut children.provisioner else { return Ok(()) };
     if let Some(usage) = provisioner.usage() {
         samples.add(usage);
@@ -209,7 +209,7 @@ async fn sample_until_exit(
     children: &mut Children,
     samples: &mut ResourceSamples,
     limit: Duration,
-) -> Result<bool, StageError> {
+) -> Result<bool, LabError> {
     let end = Instant::now() + limit;
     loop {
         sample(children, samples).await?;

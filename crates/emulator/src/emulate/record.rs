@@ -216,11 +216,14 @@ pub struct FleetTimes {
     #[serde(rename = "median_cycle_ms")]
     pub median_attempt_ms: Option<u64>,
     /// Time from the start of the first server to the latest `configure`.
-    pub worked_ms: Option<u64>,
+    #[serde(rename = "worked_ms")]
+    pub start_to_configured_ms: Option<u64>,
     /// Time from the first request to any server to the latest `configure`.
-    pub served_ms: Option<u64>,
+    #[serde(rename = "served_ms")]
+    pub first_request_to_configured_ms: Option<u64>,
     /// Time from the start of the first server until the latest one was back from its restart.
-    pub back_ms: Option<u64>,
+    #[serde(rename = "back_ms")]
+    pub start_to_serving_ms: Option<u64>,
     /// The sum of the delays that servers have chosen for their restarts.
     pub restart_delays_ms: u64,
     /// Median time from the end of a serving process until its server was back in service.
@@ -351,9 +354,9 @@ impl FleetFigures {
         let until_configured = |start: Option<Instant>| Some(whole_ms(self.last_configured_at? - start?));
         FleetTimes {
             median_attempt_ms: median(&self.attempts),
-            worked_ms: until_configured(self.started),
-            served_ms: until_configured(self.first_request),
-            back_ms: self
+            start_to_configured_ms: until_configured(self.started),
+            first_request_to_configured_ms: until_configured(self.first_request),
+            start_to_serving_ms: self
                 .last_back_at
                 .zip(self.started)
                 .map(|(last_back_at, started)| whole_ms(last_back_at - started)),

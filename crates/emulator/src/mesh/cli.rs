@@ -13,7 +13,7 @@ use tokio::process::Command;
 use zeroize::Zeroizing;
 
 use crate::mesh::fleet::EmulatedMachines;
-use crate::stage::{ChildProcess, StageError};
+use crate::stage::{ChildProcess, LabError};
 
 /// Runs `quartermaster-mesh` commands.
 pub(super) struct MeshCli {
@@ -32,12 +32,12 @@ impl MeshCli {
     }
 
     /// Runs an operator's command and returns its output.
-    pub(super) async fn output(&self, arguments: &[&str]) -> Result<String, StageError> {
+    pub(super) async fn output(&self, arguments: &[&str]) -> Result<String, LabError> {
         self.run(arguments, None).await
     }
 
     /// Like [`Self::output`]. Words are separated by spaces; text after ` < ` is the input.
-    pub(super) async fn run_line(&self, line: &str) -> Result<String, StageError> {
+    pub(super) async fn run_line(&self, line: &str) -> Result<String, LabError> {
         let (words, input) =
             line.split_once(" < ").map_or((line, None), |(words, input)| (words, Some(input)));
         self.run(&words.split(' ').collect::<Vec<_>>(), input).await
@@ -45,7 +45,7 @@ impl MeshCli {
 
     /// Starts a command that keeps running. For the vault, which stores the secrets, waits until it accepts
     /// requests.
-    pub(super) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, StageError> {
+    pub(super) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, LabError> {
         self.say(&format!("$ quartermaster-mesh {line} &"));
         let mut program =
             ChildProcess::start(name, self.command(&line.split(' ').collect::<Vec<_>>()), &self.dir, false)?;
@@ -59,7 +59,7 @@ impl MeshCli {
     }
 
     /// Creates the secret with which machines such as `app[01-10]` may join, and starts them with it.
-    pub(super) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
+    pub(super) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, LabError> {
         let token = Zeroizing::new(self.output(&["invite", pattern]).await?);
         let names: Vec<_> = pattern.parse().iter().flat_map(NamePattern::names).collect();
         EmulatedMachines::start(&self.dir, &token, &names)
@@ -74,12 +74,7 @@ impl MeshCli {
     /// Runs `quartermaster-mesh node digest`: the digest of a machine's file as its client would report it.
     /// `is_plain` is for a file without secrets, whose digest needs no key from the client's `state`
     /// directory.
-    pub(super) async fn digest(
-        &self,
-        file: &Path,
-        state: &Path,
-        is_plain: bool,
-    ) -> Result<String, StageError> {
+    pub(super) async fn digest(&self, file: &Path, state: &Path, is_plain: bool) -> Result<String, LabError> {
         let mut command = self.command(&["node", "digest"]);
         command.arg(file).arg("--state-dir").arg(state);
         if is_plain {
@@ -96,7 +91,7 @@ impl MeshCli {
         command
     }
 
-    pub(super) async fn run(&self, arguments: &[&str], value: Option<&str>) -> Result<String, StageError> {
+    pub(super) async fn run(&self, arguments: &[&str], value: Option<&str>) -> Result<String, LabError> {
         let mut command = self.command(arguments);
         let shown = format!("quartermaster-mesh {}", command_line(arguments));
         self.say(&format!("$ {shown}{}", if value.is_some() { " < (a secret)" } else { "" }));
@@ -113,8 +108,8 @@ impl MeshCli {
     }
 }
 
-fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, StageError> {
-    let output = output.map_err(StageError::setup("a command"))?;
+fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, LabError> {
+    let output = output.map_err(LabError::setup("a command"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
@@ -122,7 +117,7 @@ fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, Sta
         .lines()
         .map(str::to_owned)
         .collect();
-    Err(StageError::Ended { how: format!("{shown} ended with {}", output.status), log })
+    Err(LabError::Ended { how: format!("{shown} ended with {}", output.status), log })
 }
 
 /// Prints progress with the time since the start.

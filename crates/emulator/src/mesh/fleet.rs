@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use super::Programs;
 use super::cli::MeshCli;
 use crate::program;
-pub(crate) use crate::stage::StageError;
+pub(crate) use crate::stage::LabError;
 use crate::stage::free_port;
 
 /// Number of threads for the machines.
@@ -60,9 +60,9 @@ pub struct EmulatedMachines {
 
 impl EmulatedMachines {
     /// Starts machines in `dir/NAME`. Those that are new join with the invitation.
-    pub fn start(dir: &Path, token: &str, names: &[String]) -> Result<Self, StageError> {
+    pub fn start(dir: &Path, token: &str, names: &[String]) -> Result<Self, LabError> {
         let settings = JoinSettings::from_invitation(token)?;
-        Self::spawn(dir, &settings, names).map_err(StageError::setup("the machines"))
+        Self::spawn(dir, &settings, names).map_err(LabError::setup("the machines"))
     }
 
     fn spawn(dir: &Path, settings: &JoinSettings, names: &[String]) -> io::Result<Self> {
@@ -173,8 +173,8 @@ pub struct FleetMesh {
 
 impl FleetMesh {
     /// Runs `init` with these additional arguments, and starts `broker`, `serve` and `vault`.
-    pub async fn start(nats: &Path, dir: &Path, init: &[&str]) -> Result<Self, StageError> {
-        let program = program("quartermaster-mesh").map_err(StageError::Program)?;
+    pub async fn start(nats: &Path, dir: &Path, init: &[&str]) -> Result<Self, LabError> {
+        let program = program("quartermaster-mesh").map_err(LabError::Program)?;
         Self::with_brokers(program, 1, nats, dir, init).await
     }
 
@@ -184,7 +184,7 @@ impl FleetMesh {
         nats: &Path,
         dir: &Path,
         init: &[&str],
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, LabError> {
         let cli = MeshCli::quiet(program, dir);
         let mut brokers = Vec::new();
         while brokers.len() < count {
@@ -207,13 +207,13 @@ impl FleetMesh {
 
     /// Runs a command of `quartermaster-mesh` and returns its output. Words are separated by spaces; text
     /// after ` < ` is its input.
-    pub async fn run(&self, line: &str) -> Result<String, StageError> {
+    pub async fn run(&self, line: &str) -> Result<String, LabError> {
         self.cli.run_line(line).await
     }
 
     /// Kills the program with this name if it runs, and starts the `broker`, or a command of
     /// `quartermaster-mesh`.
-    pub async fn restart(&mut self, name: &str, line: &str) -> Result<(), StageError> {
+    pub async fn restart(&mut self, name: &str, line: &str) -> Result<(), LabError> {
         self.kill(name).await;
         if line == "broker" {
             for (number, (port, monitor)) in (1..).zip(&self.brokers) {
@@ -243,7 +243,7 @@ impl FleetMesh {
     }
 
     /// Invites and starts machines, such as `web[01-20]`.
-    pub async fn machines(&self, names: &str) -> Result<EmulatedMachines, StageError> {
+    pub async fn machines(&self, names: &str) -> Result<EmulatedMachines, LabError> {
         self.cli.machines(names).await
     }
 

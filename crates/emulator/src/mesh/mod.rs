@@ -23,7 +23,7 @@ use quartermaster_mesh_proto::accounts::Account;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::stage::{ChildProcess, StageError, Usage, free_port, start_broker};
+use crate::stage::{ChildProcess, LabError, Usage, free_port, start_broker};
 
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -43,13 +43,13 @@ struct LocalMesh {
 
 impl LocalMesh {
     /// Opens the operator's directory in `dir`, for a broker on this port.
-    fn open(program: PathBuf, dir: &Path, port: u16) -> Result<Self, StageError> {
+    fn open(program: PathBuf, dir: &Path, port: u16) -> Result<Self, LabError> {
         let site = Site::open(&dir.join("mesh"))?;
         let pin = site.signer()?.public().to_string();
         Ok(Self { program, dir: dir.to_owned(), site, servers: format!("127.0.0.1:{port}"), pin })
     }
 
-    async fn connect(&self, account: &Account) -> Result<BrokerConnection, StageError> {
+    async fn connect(&self, account: &Account) -> Result<BrokerConnection, LabError> {
         let settings = self.site.connection_settings(account, &self.servers)?;
         Ok(BrokerConnection::connect(settings).await.map_err(NodeError::from)?)
     }
@@ -85,14 +85,14 @@ struct Programs(Vec<ChildProcess>);
 
 impl Programs {
     /// Starts the broker with the accounts in `dir/mesh` and additional settings. Returns its port.
-    async fn start_broker(&mut self, nats: &Path, dir: &Path, extra: &str) -> Result<u16, StageError> {
+    async fn start_broker(&mut self, nats: &Path, dir: &Path, extra: &str) -> Result<u16, LabError> {
         let port = free_port()?;
         let config = format!(
             "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: \"{}\" }}\n{extra}include \"mesh/broker.conf\"\n",
             dir.join("broker").display()
         );
         let file = dir.join("nats.conf");
-        fs::write(&file, config).map_err(StageError::setup("the broker's configuration"))?;
+        fs::write(&file, config).map_err(LabError::setup("the broker's configuration"))?;
         let mut command = Command::new(nats);
         command.arg("--config").arg(file);
         self.0.push(start_broker(command, dir, port).await?);
@@ -107,7 +107,7 @@ impl Programs {
         file: &str,
         port: u16,
         extra: &[&str],
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let mut command = Command::new(nats);
         command.arg("--config").arg(dir.join("mesh").join(file)).args(extra);
         self.0.push(start_broker(command, dir, port).await?);
@@ -128,7 +128,7 @@ impl Programs {
     }
 
     /// Starts the vault and waits until its admin socket exists.
-    async fn start_vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
+    async fn start_vault(&mut self, mesh: &LocalMesh) -> Result<(), LabError> {
         let directory = mesh.dir.join("vault");
         let mut command = mesh.command("vault", &mesh.site.path_of(&Account::Vault));
         command.arg("--store").arg(directory.join("store")).arg("--key-file").arg(directory.join("key"));
@@ -145,7 +145,7 @@ impl Programs {
         credentials: &Path,
         client: &str,
         user_units: bool,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let directory = mesh.dir.join(machine);
         let mut command = mesh.command("engine", credentials);
         command.args(["--node", machine, "--client", client]).arg("--root").arg(directory.join("root"));
@@ -168,7 +168,7 @@ impl Programs {
         mut command: Command,
         mesh: &LocalMesh,
         socket: &Path,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         command.arg("--socket").arg(socket);
         self.0.push(ChildProcess::start(name, command, &mesh.dir, false)?);
         let Some(program) = self.0.last_mut() else { return Ok(()) };
@@ -186,7 +186,7 @@ impl Programs {
     }
 
     /// Completes when one of them ends unexpectedly.
-    async fn exited(&mut self) -> StageError {
+    async fn exited(&mut self) -> LabError {
         select_all(self.0.iter_mut().map(|program| Box::pin(program.exited()))).await.0
     }
 

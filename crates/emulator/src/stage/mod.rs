@@ -24,7 +24,7 @@ use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::error::MeshError;
 
 #[derive(Debug, thiserror::Error)]
-pub enum StageError {
+pub enum LabError {
     #[error("nats-server not found: install it in the PATH, use --nats-server, or run tools/get-nats-server")]
     NoBroker,
     #[error("could not find a Quartermaster binary")]
@@ -55,7 +55,7 @@ pub enum StageError {
     },
 }
 
-impl StageError {
+impl LabError {
     /// For `map_err`; `what` could not be prepared.
     pub(crate) fn setup(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Setup { what, source }
@@ -63,19 +63,19 @@ impl StageError {
 }
 
 /// Runs a command and prints its error.
-pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) -> Exit {
+pub(crate) fn block_on(command: impl Future<Output = Result<Exit, LabError>>) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
-        runtime.map_err(StageError::setup("the async runtime")).and_then(|runtime| runtime.block_on(command));
+        runtime.map_err(LabError::setup("the async runtime")).and_then(|runtime| runtime.block_on(command));
     outcome.unwrap_or_else(|error| report_error(&error))
 }
 
 /// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it
 /// started in any case.
 pub(crate) async fn until_interrupted<T>(
-    work: impl Future<Output = Result<T, StageError>>,
-) -> Result<Option<T>, StageError> {
-    let interrupted = interrupted().map_err(StageError::setup("the signal handlers"))?;
+    work: impl Future<Output = Result<T, LabError>>,
+) -> Result<Option<T>, LabError> {
+    let interrupted = interrupted().map_err(LabError::setup("the signal handlers"))?;
     tokio::select! {
         outcome = work => outcome.map(Some),
         () = interrupted => {
@@ -87,13 +87,13 @@ pub(crate) async fn until_interrupted<T>(
 
 /// The directory for keys, configuration and logs: the one to keep, or a temporary one that is deleted when
 /// the second value is dropped.
-pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StageError> {
+pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), LabError> {
     if let Some(keep) = keep {
         let created = std::fs::create_dir_all(keep).and_then(|()| std::path::absolute(keep));
-        return Ok((created.map_err(StageError::setup("the directory for --keep"))?, None));
+        return Ok((created.map_err(LabError::setup("the directory for --keep"))?, None));
     }
     let temporary = tempfile::Builder::new().prefix("quartermaster-lab-").tempdir();
-    let temporary = temporary.map_err(StageError::setup("a temporary directory"))?;
+    let temporary = temporary.map_err(LabError::setup("a temporary directory"))?;
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
@@ -199,7 +199,7 @@ impl Samples {
     }
 
     /// Waits until the provisioner serves metrics on this port.
-    pub(crate) async fn wait(provisioner: &mut ChildProcess, port: u16) -> Result<(), StageError> {
+    pub(crate) async fn wait(provisioner: &mut ChildProcess, port: u16) -> Result<(), LabError> {
         let is_served = async || Self::get(port).await.is_some();
         provisioner.wait_until("the provisioner did not serve metrics", is_served).await
     }

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::Instant;
 
-use super::StageError;
+use super::LabError;
 use quartermaster_common::process_stat::ProcessStat;
 
 /// How much of a child's log is read at most.
@@ -30,14 +30,9 @@ pub(crate) struct ChildProcess {
 
 impl ChildProcess {
     /// Starts `command`. Its stderr goes to a log in `dir`, and so does its stdout unless `piped`.
-    pub(crate) fn start(
-        name: &str,
-        mut command: Command,
-        dir: &Path,
-        piped: bool,
-    ) -> Result<Self, StageError> {
+    pub(crate) fn start(name: &str, mut command: Command, dir: &Path, piped: bool) -> Result<Self, LabError> {
         let log = dir.join(format!("{name}.log"));
-        let failed = |source| StageError::Start { name: name.to_owned(), source };
+        let failed = |source| LabError::Start { name: name.to_owned(), source };
         let file = File::create(&log).map_err(failed)?;
         command.stderr(file.try_clone().map_err(failed)?).stdin(std::process::Stdio::null());
         if piped {
@@ -57,12 +52,12 @@ impl ChildProcess {
     }
 
     /// Completes when it ends. The error says how, with the last lines of its log.
-    pub(crate) async fn exited(&mut self) -> StageError {
+    pub(crate) async fn exited(&mut self) -> LabError {
         let how = match self.child.wait().await {
             Ok(status) => format!("{} ended with {status}", self.name),
             Err(error) => format!("could not wait for {}: {error}", self.name),
         };
-        StageError::Ended { how, log: self.tail(20) }
+        LabError::Ended { how, log: self.tail(20) }
     }
 
     /// Waits until it is ready. If it isn't in time, the error says `what` did not happen.
@@ -70,7 +65,7 @@ impl ChildProcess {
         &mut self,
         what: &'static str,
         is_ready: impl AsyncFn() -> bool,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let begin = Instant::now();
         while !is_ready().await {
             tokio::select! {
@@ -85,8 +80,8 @@ impl ChildProcess {
     }
 
     /// The error if something did not happen within `limit`.
-    pub(crate) fn too_late(&self, what: &'static str, limit: Duration) -> StageError {
-        StageError::TooLate { what, limit, log: self.tail(20) }
+    pub(crate) fn too_late(&self, what: &'static str, limit: Duration) -> LabError {
+        LabError::TooLate { what, limit, log: self.tail(20) }
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -206,9 +201,9 @@ pub(crate) struct NatsServerArg {
 impl NatsServerArg {
     /// The nats-server to use: the given one, the one in the PATH, or the one that the script of a source
     /// checkout downloads.
-    pub(crate) async fn find(&self) -> Result<PathBuf, StageError> {
+    pub(crate) async fn find(&self) -> Result<PathBuf, LabError> {
         if let Some(named) = &self.nats_server {
-            return if named.exists() { Ok(named.to_owned()) } else { Err(StageError::NoBroker) };
+            return if named.exists() { Ok(named.to_owned()) } else { Err(LabError::NoBroker) };
         }
         let path = std::env::var_os("PATH").unwrap_or_default();
         if let Some(found) =
@@ -218,35 +213,26 @@ impl NatsServerArg {
         }
         let tool = Path::new("tools/get-nats-server");
         if !tool.is_file() {
-            return Err(StageError::NoBroker);
+            return Err(LabError::NoBroker);
         }
         let mut command = Command::new(tool);
         command.stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true);
-        let output = command.output().await.map_err(|_| StageError::NoBroker)?;
+        let output = command.output().await.map_err(|_| LabError::NoBroker)?;
         let found = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        if output.status.success() && !found.is_empty() {
-            Ok(found.into())
-        } else {
-            Err(StageError::NoBroker)
-        }
+        if output.status.success() && !found.is_empty() { Ok(found.into()) } else { Err(LabError::NoBroker) }
     }
 }
 
 /// Starts a broker and waits until it accepts connections on `port`.
-pub(crate) async fn start_broker(
-    command: Command,
-    dir: &Path,
-    port: u16,
-) -> Result<ChildProcess, StageError> {
+pub(crate) async fn start_broker(command: Command, dir: &Path, port: u16) -> Result<ChildProcess, LabError> {
     let mut broker = ChildProcess::start("broker", command, dir, false)?;
     let accepts = async || TcpStream::connect(("127.0.0.1", port)).await.is_ok();
     broker.wait_until("the broker did not start", accepts).await?;
     Ok(broker)
 }
 
-pub(crate) fn free_port() -> Result<u16, StageError> {
-    quartermaster_common::port::free_port()
-        .map_err(|source| StageError::Setup { what: "a free port", source })
+pub(crate) fn free_port() -> Result<u16, LabError> {
+    quartermaster_common::port::free_port().map_err(|source| LabError::Setup { what: "a free port", source })
 }
 
 #[cfg(test)]

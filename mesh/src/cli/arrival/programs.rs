@@ -141,7 +141,7 @@ impl ProgramWatch {
 
     fn times_of(&mut self, snapshot: &Snapshot, node: &str, module: &str) -> Option<WatchTimes> {
         let revisions = snapshot.modules.get(module)?;
-        let id = revisions.revision(snapshot.rollouts(module).declared_side()).plan_of(node)?;
+        let id = revisions.revision(snapshot.rollouts(module).declared_role()).plan_of(node)?;
         *self.times.entry(id).or_insert_with(|| watch_times(&read_plan(revisions.text(id))?))
     }
 }

@@ -1,7 +1,7 @@
 //! Gives one machine the entries and secrets of a revision, and asks it how it is doing.
 //!
-//! A [`Side`] chooses one of the rollout's two revisions. The vault gives staged secrets only to the machines
-//! for which they were applied.
+//! A [`RevisionRole`] chooses one of the rollout's two revisions. The vault gives staged secrets only to
+//! the machines for which they were applied.
 //!
 //! The state is read after the machine's entries, so that a suspended worker can't overwrite a rollback.
 
@@ -24,8 +24,8 @@ use super::phase::RolloutPhase;
 use crate::broker::BrokerConnection;
 use crate::broker::entries::get;
 use crate::control::state::{
-    EntryScope, MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Side, activate_batches,
-    read_module, read_plan, removed_key, write_differences,
+    EntryScope, MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, RevisionRole,
+    activate_batches, read_module, read_plan, removed_key, write_differences,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -41,7 +41,7 @@ impl RolloutPhase {
     pub(super) async fn switch_revision(
         &self,
         node: &str,
-        side: Side,
+        role: RevisionRole,
     ) -> Result<Vec<ExpectedInput>, MeshError> {
         let mesh = &self.connections.mesh;
         let node = node.to_owned();
@@ -66,15 +66,15 @@ impl RolloutPhase {
         }
 
         let plan = revisions.target.plan_of(&node).and_then(|id| read_plan(revisions.text(id)));
-        let mut expected = self.expected_entries(&node, side);
-        expected.extend(self.switch_secrets(&node, plan.as_ref(), side).await?);
+        let mut expected = self.expected_entries(&node, role);
+        expected.extend(self.switch_secrets(&node, plan.as_ref(), role).await?);
 
-        let delivery = |_: &str| MachineDelivery::Give(side);
+        let delivery = |_: &str| MachineDelivery::Give(role);
         write_differences(mesh, &snapshot, self.store.pin, &self.module, &scope, &found, delivery).await?;
 
         // The machine must learn from its manifest that this is a rollback before it uses the old secrets.
         // The manifest is read back, because its list of changes depends on when it was written.
-        if side == Side::Rollback && snapshot.rollouts(&self.module).rolls_back_secrets() {
+        if role == RevisionRole::Rollback && snapshot.rollouts(&self.module).rolls_back_secrets() {
             let stored = read_module(mesh, &self.module, &scope).await?;
             let row = stored.get(&(node.clone(), MANIFEST.to_owned()));
             let manifest = row.and_then(|row| row.value.as_deref());
@@ -91,11 +91,11 @@ impl RolloutPhase {
         &self,
         node: &str,
         plan: Option<&Plan>,
-        side: Side,
+        role: RevisionRole,
     ) -> Result<Vec<ExpectedInput>, MeshError> {
         // Discarded secrets are from a rollback that this rollout has cut short, so no machine may keep them.
         let discarded = self.rollout.discarded.iter().map(|secret| (secret, false));
-        let staged = self.rollout.secrets.iter().map(|secret| (secret, side == Side::Target));
+        let staged = self.rollout.secrets.iter().map(|secret| (secret, role == RevisionRole::Target));
 
         let mut expected = Vec::new();
         for (secret, is_given) in discarded.chain(staged) {
@@ -132,7 +132,7 @@ impl RolloutPhase {
         }
 
         let plans = revisions.plans();
-        let before = revisions.revision(Side::Before);
+        let before = revisions.revision(RevisionRole::Before);
         // Every machine waits for the secrets of its revision's batch, and the vault only stages them when
         // the batch is activated.
         let has_new_batch = before.batch != revisions.target.batch;
@@ -158,11 +158,11 @@ impl RolloutPhase {
     }
 
     /// The digests of the plan and the config values that a machine has in a revision.
-    pub(super) fn expected_entries(&self, node: &str, side: Side) -> Vec<ExpectedInput> {
+    pub(super) fn expected_entries(&self, node: &str, role: RevisionRole) -> Vec<ExpectedInput> {
         let revisions = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
         let expected = |name: &str| ExpectedInput::Entry {
             config: (name != PLAN).then(|| name.to_owned()),
-            sha256: revisions.entry(side, node, name).map(|value| Digest::of(value.as_bytes()).hex()),
+            sha256: revisions.entry(role, node, name).map(|value| Digest::of(value.as_bytes()).hex()),
         };
         revisions.settings_of(node).into_iter().map(expected).collect()
     }

@@ -28,7 +28,7 @@ use crate::control::members::MemberCache;
 use crate::control::state::ModuleRolloutState::{Done, Finishing, RolledBack};
 use crate::control::state::{
     EntryScope, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, Progress, ProgressUpdate,
-    Side, Snapshot, StateStore, StoredProgress, activate_batches, deliver, now_ms, removed_machines,
+    RevisionRole, Snapshot, StateStore, StoredProgress, activate_batches, deliver, now_ms, removed_machines,
 };
 use crate::control::status_poll::online;
 use crate::error::MeshError;
@@ -201,7 +201,7 @@ impl PhasePort for RolloutPhase {
 
         let version = Some(snapshot.version_of(&self.module));
         if *known != version {
-            progress.follow(&rollout, revisions);
+            progress.sync_with(&rollout, revisions);
             self.give_secrets_to_unstaged_machines(revisions, progress).await?;
             *known = version;
         }
@@ -237,13 +237,13 @@ impl PhasePort for RolloutPhase {
         Ok(OnlineMachines { asked, online, removed, ephemeral, known })
     }
 
-    async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
-        self.switch_revision(node, side).await
+    async fn give(&self, node: &str, role: RevisionRole) -> Result<Vec<ExpectedInput>, MeshError> {
+        self.switch_revision(node, role).await
     }
 
     fn is_target(&self, node: &str, expected: &[ExpectedInput]) -> bool {
         // The secrets follow the entries in `expected`, and are not compared.
-        expected.starts_with(&self.expected_entries(node, Side::Target))
+        expected.starts_with(&self.expected_entries(node, RevisionRole::Target))
     }
 
     async fn health(
@@ -262,7 +262,7 @@ impl PhasePort for RolloutPhase {
         let snapshot = self.store.latest();
         let linked = snapshot.linked_rollouts(&self.module);
         let mut modules = linked.keys().filter_map(|name| snapshot.modules.get(*name));
-        modules.any(|module| module.revision(Side::Before).plan_of(node).is_some())
+        modules.any(|module| module.revision(RevisionRole::Before).plan_of(node).is_some())
     }
 
     fn unix_time(&self) -> i64 {

@@ -9,7 +9,7 @@ use quartermaster_mesh_proto::health::ChangeHealth;
 use quartermaster_mesh_proto::rollout::ExpectedInput;
 
 use super::schedule::{Ending, OnlineMachines};
-use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, Side};
+use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, RevisionRole};
 use crate::error::MeshError;
 
 pub(super) trait PhasePort: 'static {
@@ -41,7 +41,7 @@ pub(super) trait PhasePort: 'static {
     async fn find_online(&self, known: Option<BTreeSet<String>>) -> Result<OnlineMachines, MeshError>;
 
     /// Gives a machine a revision, unless the phase is over. Returns the inputs that it should have then.
-    async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError>;
+    async fn give(&self, node: &str, role: RevisionRole) -> Result<Vec<ExpectedInput>, MeshError>;
 
     /// Whether these are still the machine's inputs of the target. A change with `--now` replaces them.
     fn is_target(&self, node: &str, expected: &[ExpectedInput]) -> bool;

@@ -12,7 +12,9 @@ use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecr
 
 use crate::broker::auth::Connections;
 use crate::control::state::ModuleRolloutState::{Done, Running};
-use crate::control::state::{ModuleRevisions, ModuleRollouts, Side, Snapshot, StateStore, activate_batches};
+use crate::control::state::{
+    ModuleRevisions, ModuleRollouts, RevisionRole, Snapshot, StateStore, activate_batches,
+};
 use crate::error::MeshError;
 
 pub(crate) async fn has_staged_secrets(connections: &Connections, module: &str) -> Result<bool, MeshError> {
@@ -139,7 +141,7 @@ fn with_secrets(
     // A rollout of secrets alone starts from the revision that the last rollout has ended with. All readers
     // of the state must drop the other revision too.
     if ongoing.is_none() && module.base.is_some() {
-        let is_rolled_back = before.declared_side() == Side::Rollback;
+        let is_rolled_back = before.declared_role() == RevisionRole::Rollback;
         module.settle(is_rolled_back);
         after.settled = Some(is_rolled_back);
     }

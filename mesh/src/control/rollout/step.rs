@@ -15,7 +15,7 @@ use super::health::{
     HealthObserver, RestoreObserver, SILENCE_LIMIT, SILENT, WatchResult, WatchTimes, prepared,
 };
 use super::port::PhasePort;
-use crate::control::state::{Carried, MachineProgress, MachineState, Side};
+use crate::control::state::{Carried, MachineProgress, MachineState, RevisionRole};
 use crate::error::MeshError;
 
 type StepResult = Result<MachineProgress, MeshError>;
@@ -74,7 +74,7 @@ async fn change(
     machine: MachineProgress,
     StepRules { min_healthy, tolerates_silence }: StepRules,
 ) -> StepResult {
-    let expected = port.give(node, Side::Target).await?;
+    let expected = port.give(node, RevisionRole::Target).await?;
 
     let began = Instant::now();
     let connection = port.connection_number();
@@ -135,7 +135,7 @@ async fn change(
 /// Gives a machine its old revision, and waits until it is seen to have it. If the observer gives up, the
 /// machine still counts as restored, and `unconfirmed` says why that is in doubt.
 async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) -> StepResult {
-    let expected = port.give(node, Side::Rollback).await?;
+    let expected = port.give(node, RevisionRole::Rollback).await?;
 
     let began = Instant::now();
     let mut observer = RestoreObserver::default();

@@ -172,7 +172,7 @@ impl Service {
             match repair {
                 // The rollout's worker decides what its machines get.
                 _ if snapshot.rollouts(module).active().is_some() => {}
-                Repair::Entries(value) => {
+                Repair::Entries { differing_value: value } => {
                     entries.entry(module).or_default().insert(node, value.clone());
                 }
                 Repair::Restored { secrets, .. } if secrets.is_empty() => {

@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::key::VAULT_SERVICE;
 use quartermaster_mesh_proto::restore::ModuleHistory;
 use quartermaster_mesh_proto::revision::{ActiveBatches, BatchRequest, ListedModule};
 
-use super::{ModuleRolloutState, Side, Snapshot, StateStore};
+use super::{ModuleRolloutState, RevisionRole, Snapshot, StateStore};
 use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::error::MeshError;
@@ -30,18 +30,18 @@ impl Snapshot {
     fn active_batches(&self, module: &str) -> ActiveBatches {
         let Some(revisions) = self.modules.get(module) else { return ActiveBatches::default() };
         let rollouts = self.rollouts(module);
-        let batch = |side| revisions.revision(side).batch;
+        let batch = |role| revisions.revision(role).batch;
 
         match rollouts.active() {
             // Machines that the rollout hasn't reached still need the old batch. When it is finishing, the
             // new values replace the old ones, so the vault must stop answering for the old batch.
-            Some(rollout) if batch(Side::Before) != batch(Side::Target) => ActiveBatches {
-                before: batch(Side::Before),
-                target: batch(Side::Target),
+            Some(rollout) if batch(RevisionRole::Before) != batch(RevisionRole::Target) => ActiveBatches {
+                before: batch(RevisionRole::Before),
+                target: batch(RevisionRole::Target),
                 is_finishing: rollout.state == ModuleRolloutState::Finishing,
             },
             _ => {
-                let declared = batch(rollouts.declared_side());
+                let declared = batch(rollouts.declared_role());
                 ActiveBatches { before: declared, target: declared, is_finishing: false }
             }
         }
@@ -49,14 +49,14 @@ impl Snapshot {
 
     fn history(&self, module: &str) -> ModuleHistory {
         let Some(revisions) = self.modules.get(module) else { return ModuleHistory::default() };
-        let side = self.rollouts(module).declared_side();
+        let role = self.rollouts(module).declared_role();
         let active = self.active_batches(module);
 
         ModuleHistory {
             changes: self.changes_of(module),
             secrets: revisions.secret_batches.clone(),
-            batch: revisions.revision(side).batch,
-            is_rolling_out: side == Side::Target && active.before != active.target,
+            batch: revisions.revision(role).batch,
+            is_rolling_out: role == RevisionRole::Target && active.before != active.target,
         }
     }
 

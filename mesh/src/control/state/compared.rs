@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::part::Part;
-use super::{ModuleRevisions, ModuleVersion, Side, Snapshot};
+use super::{ModuleRevisions, ModuleVersion, RevisionRole, Snapshot};
 
 /// A version of a module with which the entries of all machines have agreed.
 #[derive(Debug)]
@@ -45,13 +45,14 @@ impl ComparedModule {
 
 /// `None` if the batch has changed, which is in the manifest of every machine.
 fn changed_machines<'a>(old: &'a ModuleRevisions, new: &'a ModuleRevisions) -> Option<BTreeSet<&'a String>> {
-    let sides = [Side::Before, Side::Target].map(|side| (old.revision(side), new.revision(side)));
-    if sides.iter().any(|(old, new)| old.batch != new.batch) {
+    let roles =
+        [RevisionRole::Before, RevisionRole::Target].map(|role| (old.revision(role), new.revision(role)));
+    if roles.iter().any(|(old, new)| old.batch != new.batch) {
         return None;
     }
 
     let is_changed = |node: &&String| {
-        sides.iter().any(|(old, new)| old.machines.get(*node) != new.machines.get(*node))
+        roles.iter().any(|(old, new)| old.machines.get(*node) != new.machines.get(*node))
             || old.signatures.get(*node) != new.signatures.get(*node)
             || old.at_once.get(*node) != new.at_once.get(*node)
     };

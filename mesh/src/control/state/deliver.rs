@@ -32,7 +32,7 @@ const TRIES: usize = 20;
 
 /// Which revision a machine gets, and with which signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum RevisionRole {
     /// The old one, before its turn in a rollout.
     Before,
     Target,
@@ -47,7 +47,7 @@ pub(crate) enum MachineDelivery {
     Skip,
     /// It keeps the target of a rollout that was replaced, until its turn in the new one.
     KeepReplacedTarget,
-    Give(Side),
+    Give(RevisionRole),
 }
 
 /// The entries of a module to look at.
@@ -162,7 +162,7 @@ pub(crate) async fn deliver(
         let mut progress = Progress::default();
         if let Some(active) = rollouts.active() {
             progress = store.progress(module).await?.0;
-            progress.follow(active, revisions);
+            progress.sync_with(active, revisions);
         }
 
         let state = rollouts.last.map_or(ModuleRolloutState::Done, |last| last.state);
@@ -171,7 +171,7 @@ pub(crate) async fn deliver(
             if removed.contains(node) || is_left_to_worker {
                 return MachineDelivery::Skip;
             }
-            progress.side_of(state, node).map_or(MachineDelivery::KeepReplacedTarget, MachineDelivery::Give)
+            progress.role_for(state, node).map_or(MachineDelivery::KeepReplacedTarget, MachineDelivery::Give)
         };
 
         let mesh = &connections.mesh;
@@ -221,10 +221,10 @@ pub(crate) async fn write_differences(
 
         let mut writes = Vec::new();
         for node in chunk {
-            let side = match delivery(node) {
+            let role = match delivery(node) {
                 MachineDelivery::Skip => continue,
                 MachineDelivery::KeepReplacedTarget => None,
-                MachineDelivery::Give(side) => Some(side),
+                MachineDelivery::Give(role) => Some(role),
             };
             let machine_writes = MachineEntries {
                 node,
@@ -233,7 +233,7 @@ pub(crate) async fn write_differences(
                 changes,
                 found,
                 scope,
-                side,
+                role,
                 rolls_back_secrets,
                 mark,
                 pin,

@@ -29,8 +29,8 @@ pub(crate) use compared::ComparedModule;
 pub(crate) use copy::StateCopy;
 pub(crate) use declared::{ALL, DeclaredState, Groups, MachineGroup, ModuleSetting};
 pub(crate) use deliver::{
-    EntryScope, MAX_READ_SINGLY, MachineDelivery, Side, deliver, read_module, removed_key, removed_machines,
-    setting_of_key, write_differences,
+    EntryScope, MAX_READ_SINGLY, MachineDelivery, RevisionRole, deliver, read_module, removed_key,
+    removed_machines, setting_of_key, write_differences,
 };
 pub(crate) use progress::{
     Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
-use super::{ModuleRevisions, ModuleRollout, ModuleRolloutState, Side};
+use super::{ModuleRevisions, ModuleRollout, ModuleRolloutState, RevisionRole};
 
 named_enum! {
     #[derive(Default, PartialOrd, Ord, Serialize, Deserialize)]
@@ -188,7 +188,7 @@ impl Progress {
     }
 
     /// Makes this the progress of a rollout, with the machines that it has now.
-    pub(crate) fn follow(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
+    pub(crate) fn sync_with(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
         if self.rollout != rollout.id {
             self.begin_rollout(rollout);
         }
@@ -217,7 +217,7 @@ impl Progress {
     /// the module in both revisions.
     fn update_machines(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
         let staged = module.machines_needing_turn(&rollout.secrets);
-        let before = module.revision(Side::Before);
+        let before = module.revision(RevisionRole::Before);
         let is_in_both = |node: &str| module.target.plan_of(node).is_some() && before.plan_of(node).is_some();
 
         self.machines.retain(|node, machine| {
@@ -233,17 +233,17 @@ impl Progress {
     }
 
     /// The revision that a machine should have now. `None` while it keeps a replaced target.
-    pub(crate) fn side_of(&self, state: ModuleRolloutState, node: &str) -> Option<Side> {
+    pub(crate) fn role_for(&self, state: ModuleRolloutState, node: &str) -> Option<RevisionRole> {
         use ModuleRolloutState::{RolledBack, RollingBack, Running};
 
         match (state.phase(), self.machines.get(node)) {
-            (RollingBack, Some(machine)) if machine.is_restoring => Some(Side::Rollback),
-            (Running | RollingBack, Some(machine)) if machine.has_target() => Some(Side::Target),
+            (RollingBack, Some(machine)) if machine.is_restoring => Some(RevisionRole::Rollback),
+            (Running | RollingBack, Some(machine)) if machine.has_target() => Some(RevisionRole::Target),
             (Running | RollingBack, Some(machine)) if machine.carried.is_some() => None,
-            (Running, Some(_)) => Some(Side::Before),
-            (RollingBack | RolledBack, _) => Some(Side::Rollback),
+            (Running, Some(_)) => Some(RevisionRole::Before),
+            (RollingBack | RolledBack, _) => Some(RevisionRole::Rollback),
             // The rollout has passed, or the machine needs no turn in it.
-            _ => Some(Side::Target),
+            _ => Some(RevisionRole::Target),
         }
     }
 

@@ -17,7 +17,7 @@ use quartermaster_mesh_proto::{FieldError, key};
 use serde::{Deserialize, Serialize};
 
 use super::transitions::SignedTransitions;
-use super::{Groups, Side};
+use super::{Groups, RevisionRole};
 use crate::signer::SigningNkey;
 
 /// The name of the assignment among the settings of a module. The others are config values.
@@ -95,7 +95,8 @@ pub(crate) struct ModuleRevisions {
     pub(super) signatures: BTreeMap<String, Signatures>,
     /// The settings of the targets that the last rollout has replaced. Machines may still have entries for
     /// them, which must be deleted.
-    pub earlier: BTreeSet<String>,
+    #[serde(rename = "earlier")]
+    pub replaced_settings: BTreeSet<String>,
     /// The settings of each machine that were changed at once, without turns, during the last rollout. They
     /// are also written for a machine that otherwise keeps a replaced target until its turn.
     pub at_once: BTreeMap<String, BTreeSet<String>>,
@@ -159,9 +160,9 @@ impl ModuleRevisions {
         self.texts.get(&id).map_or("", String::as_str)
     }
 
-    pub(crate) fn revision(&self, side: Side) -> &Revision {
+    pub(crate) fn revision(&self, role: RevisionRole) -> &Revision {
         match &self.base {
-            Some(base) if side != Side::Target => base,
+            Some(base) if role != RevisionRole::Target => base,
             _ => &self.target,
         }
     }
@@ -179,12 +180,12 @@ impl ModuleRevisions {
     pub(crate) fn settings_of(&self, node: &str) -> BTreeSet<&str> {
         let inputs = self.revisions().filter_map(|revision| revision.machines.get(node));
         let own = inputs.flat_map(|inputs| inputs.keys());
-        own.chain(&self.earlier).map(String::as_str).chain([PLAN]).collect()
+        own.chain(&self.replaced_settings).map(String::as_str).chain([PLAN]).collect()
     }
 
     /// The value of a machine's entry. An assignment gets the name of the machine.
-    pub(crate) fn entry(&self, side: Side, node: &str, setting: &str) -> Option<String> {
-        let text = self.text(*self.revision(side).machines.get(node)?.get(setting)?);
+    pub(crate) fn entry(&self, role: RevisionRole, node: &str, setting: &str) -> Option<String> {
+        let text = self.text(*self.revision(role).machines.get(node)?.get(setting)?);
         if setting != PLAN {
             return Some(text.to_owned());
         }
@@ -192,11 +193,11 @@ impl ModuleRevisions {
     }
 
     /// The signature of a machine's assignment or its removal, with its serial number.
-    pub(crate) fn signature(&self, side: Side, node: &str) -> Option<(&str, u64)> {
+    pub(crate) fn signature(&self, role: RevisionRole, node: &str) -> Option<(&str, u64)> {
         let Signatures { serial, target, before, undo, .. } = self.signatures.get(node)?;
-        Some(match (side, before, undo) {
-            (Side::Before, Some(before), _) => (before, *serial),
-            (Side::Rollback, _, Some(undo)) => (undo, serial + 2),
+        Some(match (role, before, undo) {
+            (RevisionRole::Before, Some(before), _) => (before, *serial),
+            (RevisionRole::Rollback, _, Some(undo)) => (undo, serial + 2),
             _ => (target, serial + 1),
         })
     }
@@ -226,7 +227,7 @@ impl ModuleRevisions {
     pub(crate) fn is_newly_assigned(&self, node: &str) -> bool {
         (self.stages_assignments || self.is_linked)
             && self.target.plan_of(node).is_some()
-            && self.revision(Side::Before).plan_of(node).is_none()
+            && self.revision(RevisionRole::Before).plan_of(node).is_none()
     }
 
     /// The policy of each machine that keeps or gets the module. A declared one comes before the default, and
@@ -239,7 +240,7 @@ impl ModuleRevisions {
             plans.iter().filter_map(|(id, plan)| Some((*id, plan.contents.rollout_policy()?))).collect();
 
         let policy = |node: &String| {
-            let old = self.revision(Side::Before).plan_of(node);
+            let old = self.revision(RevisionRole::Before).plan_of(node);
             if old.is_none() && !self.is_newly_assigned(node) {
                 return None;
             }
@@ -252,7 +253,7 @@ impl ModuleRevisions {
     /// The machines that must wait for their turn to get the target and these secrets.
     pub(crate) fn machines_needing_turn(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
         let plans = self.plans();
-        let base = self.revision(Side::Before);
+        let base = self.revision(RevisionRole::Before);
         let groups_in =
             |id: &ShortDigest| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
         let groups: BTreeMap<_, _> = plans.keys().filter_map(groups_in).collect();
@@ -299,7 +300,7 @@ impl ModuleRevisions {
         if is_rolled_back {
             std::mem::swap(&mut self.target, &mut dropped);
         }
-        self.earlier.extend(dropped.values.into_keys());
+        self.replaced_settings.extend(dropped.values.into_keys());
         self.is_linked = false;
         self.stages_assignments = false;
 
@@ -353,14 +354,14 @@ impl ModuleRevisions {
 
     /// A machine's plan in the base and in the target.
     fn plan_ids(&self, node: &str) -> [Option<ShortDigest>; 2] {
-        [Side::Before, Side::Target].map(|side| self.revision(side).plan_of(node))
+        [RevisionRole::Before, RevisionRole::Target].map(|role| self.revision(role).plan_of(node))
     }
 
     /// Signs a machine's assignment or its removal, and the old one too if that differs.
     fn sign_assignment(&mut self, module: &str, node: String, signer: &SigningNkey, serial: u64) {
         let Ok(key) = key::module_key(&node, module) else { return };
-        let sign = |side, serial| {
-            let body = self.entry(side, &node, PLAN).unwrap_or_default();
+        let sign = |role, serial| {
+            let body = self.entry(role, &node, PLAN).unwrap_or_default();
             signer.sign(serial, &key::kv_subject(key::ASSIGNMENTS, &key), body.as_bytes())
         };
 
@@ -368,9 +369,9 @@ impl ModuleRevisions {
         let has_two_plans = before != target;
         let signatures = Signatures {
             serial,
-            target: sign(Side::Target, serial + 1),
-            before: has_two_plans.then(|| sign(Side::Before, serial)),
-            undo: has_two_plans.then(|| sign(Side::Rollback, serial + 2)),
+            target: sign(RevisionRole::Target, serial + 1),
+            before: has_two_plans.then(|| sign(RevisionRole::Before, serial)),
+            undo: has_two_plans.then(|| sign(RevisionRole::Rollback, serial + 2)),
             transitions: SignedTransitions::default(),
         };
         self.signatures.insert(node, signatures);

@@ -12,7 +12,7 @@ use quartermaster_kit::named_enum;
 use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, ShortDigest, StagedSecret};
 use serde::{Deserialize, Serialize};
 
-use super::{ModuleRevisions, Side};
+use super::{ModuleRevisions, RevisionRole};
 
 /// Number of earlier rollouts of a module whose results are kept.
 const MAX_EARLIER: usize = 10;
@@ -127,11 +127,11 @@ impl ModuleRollouts {
     }
 
     /// The new revision, or the old one after a rollback.
-    pub(crate) fn declared_side(&self) -> Side {
+    pub(crate) fn declared_role(&self) -> RevisionRole {
         if self.last.as_ref().is_some_and(|last| last.state.is_rollback()) {
-            Side::Rollback
+            RevisionRole::Rollback
         } else {
-            Side::Target
+            RevisionRole::Target
         }
     }
 
@@ -205,7 +205,7 @@ impl ModuleRollouts {
 
         // If both revisions have the same values, rejecting the target would reject the old one too.
         if let Some(module) = module
-            && module.target.values != module.revision(Side::Rollback).values
+            && module.target.values != module.revision(RevisionRole::Rollback).values
         {
             self.rejected.insert(0, module.target.id());
         }

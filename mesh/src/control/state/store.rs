@@ -129,7 +129,7 @@ impl Snapshot {
         let mut declared = DeclaredState { groups: self.groups.value.clone(), values: BTreeMap::new() };
 
         for (name, module) in &self.modules {
-            for (setting, values) in &module.revision(self.rollouts(name).declared_side()).values {
+            for (setting, values) in &module.revision(self.rollouts(name).declared_role()).values {
                 // A rollback brings back the groups that were removed with its rollout.
                 for (target, group) in &module.former_groups {
                     if values.contains_key(target) {

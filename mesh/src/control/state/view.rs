@@ -83,7 +83,7 @@ impl RolloutView {
 
         let (mut progress, _) = store.progress(&module).await?;
         // The stored progress may still be that of the previous rollout, or lack machines.
-        progress.follow(&last, revisions);
+        progress.sync_with(&last, revisions);
         let has_healthy = progress.machines.values().any(|one| one.state == MachineState::Healthy);
         let awaits_canary = last.starts_with_canary() && !has_healthy;
         let max_parallel =

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 use super::deliver::Entries;
-use super::{EntryScope, Inputs, ModuleRevisions, ModuleSetting, PLAN, Side};
+use super::{EntryScope, Inputs, ModuleRevisions, ModuleSetting, PLAN, RevisionRole};
 use crate::broker::entries::{BucketEntry, EntryWrite};
 use crate::error::MeshError;
 
@@ -54,7 +54,7 @@ pub(super) struct MachineEntries<'a> {
     /// The settings to check.
     pub scope: &'a EntryScope,
     /// `None` while the machine keeps a replaced target.
-    pub side: Option<Side>,
+    pub role: Option<RevisionRole>,
     /// Staged secrets are rolled back, which the revisions don't show.
     pub rolls_back_secrets: bool,
     /// See [`EntryWrite::mark`].
@@ -76,8 +76,8 @@ impl MachineEntries<'_> {
             writes.extend(self.write_for_setting(name)?);
         }
 
-        let manifest = match self.side {
-            Some(side) => self.revisions.manifest(side, self.node, self.rolls_back_secrets),
+        let manifest = match self.role {
+            Some(role) => self.revisions.manifest(role, self.node, self.rolls_back_secrets),
             None => self.carried_manifest(&writes),
         };
         let is_renewed = manifest.is_some() && (self.scope.is_forced || self.is_stale(MANIFEST));
@@ -129,17 +129,17 @@ impl MachineEntries<'_> {
     }
 
     /// Whether the operator has passed `--restore` or `--keep-files` for this assignment.
-    fn has_removal_choice(&self, side: Side) -> bool {
-        // After a rollback, machines stay on the side `Rollback` until the next rollout.
-        let header = self.revisions.transition(side, self.node).filter(|_| side != Side::Before);
+    fn has_removal_choice(&self, role: RevisionRole) -> bool {
+        // After a rollback, machines keep the role `Rollback` until the next rollout.
+        let header = self.revisions.transition(role, self.node).filter(|_| role != RevisionRole::Before);
         let cause = header.and_then(Transition::read).map(|transition| transition.cause);
         matches!(cause, Some(ChangeCause::Restore | ChangeCause::Keep))
     }
 
     /// Whether the assignment or its removal was signed again since it was written.
-    fn has_older_signature(&self, side: Side) -> bool {
+    fn has_older_signature(&self, role: RevisionRole) -> bool {
         let stored = self.row(PLAN).and_then(|row| row.serial(&self.pin).ok());
-        let signed = self.revisions.signature(side, self.node);
+        let signed = self.revisions.signature(role, self.node);
         stored.zip(signed).is_some_and(|(stored, (_, serial))| stored < serial)
     }
 
@@ -156,19 +156,19 @@ impl MachineEntries<'_> {
 
     /// The write of the plan or of a value, if one is needed.
     fn write_for_setting(&self, name: &str) -> Result<Option<PendingWrite>, MeshError> {
-        let side = match self.side {
-            Some(side) => side,
+        let role = match self.role {
+            Some(role) => role,
             // A machine keeps a replaced target, except for what was changed at once or what the broker has
             // lost.
             None if self.is_stale(name) || self.revisions.was_changed_at_once(self.node, name) => {
-                Side::Before
+                RevisionRole::Before
             }
             None => return Ok(None),
         };
-        let value = self.revisions.entry(side, self.node, name);
+        let value = self.revisions.entry(role, self.node, name);
 
         // A machine that waits for its turn to get the module needs no removal until then.
-        let awaits_module = side == Side::Before && self.revisions.is_newly_assigned(self.node);
+        let awaits_module = role == RevisionRole::Before && self.revisions.is_newly_assigned(self.node);
         if name == PLAN && awaits_module && self.has(PLAN, None) {
             return Ok(None);
         }
@@ -179,15 +179,15 @@ impl MachineEntries<'_> {
             self.scope.is_forced && self.settings_in_scope().is_none_or(|names| names.contains(name));
         let is_renewed = self.is_stale(name) && (value.is_some() || name == PLAN);
         let is_repeated = name == PLAN
-            && (value.is_none() || self.has_removal_choice(side))
-            && self.has_older_signature(side);
+            && (value.is_none() || self.has_removal_choice(role))
+            && self.has_older_signature(role);
         if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed && !is_repeated {
             return Ok(None);
         }
 
         let mut write = self.pending(name, value)?;
         if name == PLAN {
-            let Some((signature, serial)) = self.revisions.signature(side, self.node) else {
+            let Some((signature, serial)) = self.revisions.signature(role, self.node) else {
                 return Ok(None);
             };
 
@@ -198,7 +198,7 @@ impl MachineEntries<'_> {
             }
 
             write.entry.signature = Some(signature.to_owned());
-            write.entry.transition = self.revisions.transition(side, self.node).map(str::to_owned);
+            write.entry.transition = self.revisions.transition(role, self.node).map(str::to_owned);
         }
         Ok(Some(write))
     }
@@ -219,7 +219,7 @@ impl MachineEntries<'_> {
 
         // The batch identifies the secrets that go with a revision. The machine keeps its own only while the
         // rollout changes the batch, and its entries were not reset to the old revision.
-        let before = self.revisions.revision(Side::Before).batch;
+        let before = self.revisions.revision(RevisionRole::Before).batch;
         let keeps_batch = before != self.revisions.target.batch && !self.is_stale(MANIFEST);
         let batch = if keeps_batch { stored.batch } else { before };
         let plan = inputs.remove(PLAN)?;
@@ -229,15 +229,15 @@ impl MachineEntries<'_> {
 
 impl ModuleRevisions {
     /// Returns `None` if the machine doesn't have the module.
-    fn manifest(&self, side: Side, node: &str, rolls_back_secrets: bool) -> Option<Manifest> {
-        let plan = ShortDigest::of(self.entry(side, node, PLAN)?);
-        let revision = self.revision(side);
+    fn manifest(&self, role: RevisionRole, node: &str, rolls_back_secrets: bool) -> Option<Manifest> {
+        let plan = ShortDigest::of(self.entry(role, node, PLAN)?);
+        let revision = self.revision(role);
 
         let inputs = revision.machines.get(node)?;
         // `is_rollback` lets the machine restore earlier files against the objection of a `validate` command,
         // so it is only set if the rollback may change something for it.
         let differs = self.target.machines.get(node) != Some(inputs) || self.target.batch != revision.batch;
-        let is_rollback = side == Side::Rollback && (differs || rolls_back_secrets);
+        let is_rollback = role == RevisionRole::Rollback && (differs || rolls_back_secrets);
 
         let mut values = Inputs::clone(inputs);
         values.remove(PLAN);
@@ -247,9 +247,9 @@ impl ModuleRevisions {
     /// Whether a machine's setting was changed without waiting for its turn, and is the same in both
     /// revisions.
     fn was_changed_at_once(&self, node: &str, setting: &str) -> bool {
-        let input = |side| self.revision(side).machines.get(node)?.get(setting);
+        let input = |role| self.revision(role).machines.get(node)?.get(setting);
         let is_noted = self.at_once.get(node).is_some_and(|names| names.contains(setting));
 
-        is_noted && input(Side::Before) == input(Side::Target)
+        is_noted && input(RevisionRole::Before) == input(RevisionRole::Target)
     }
 }

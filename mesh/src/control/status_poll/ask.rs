@@ -177,13 +177,13 @@ pub(crate) struct MachineReplies {
 
 impl MachineReplies {
     /// Asks these machines. One whose reply is known only says whether that is still true.
-    pub(crate) async fn renew<'a>(
+    pub(crate) async fn poll<'a>(
         &mut self,
         mesh: &BrokerConnection,
         snapshot: Arc<Snapshot>,
         nodes: impl IntoIterator<Item = &'a String>,
     ) -> Result<(), MeshError> {
-        self.carry_over(Arc::clone(&snapshot));
+        self.rebase_on(Arc::clone(&snapshot));
         let question = PolledDeclaration::new(&snapshot);
         let mut known_replies = std::mem::take(&mut self.by_machine);
         known_replies.retain(|_, replies| state_of(replies).is_some());
@@ -218,7 +218,7 @@ impl MachineReplies {
     /// Discards the replies of clients of an unsupported release. Those have the same form as the replies of 0.6.0.
     async fn drop_unsupported(&mut self, mesh: &BrokerConnection) -> Result<(), MeshError> {
         let unstated =
-            self.usable().into_iter().filter(|(_, reply)| reply.version <= ProgramVersion::UNSTATED);
+            self.readable().into_iter().filter(|(_, reply)| reply.version <= ProgramVersion::UNSTATED);
         let nodes: Vec<_> = unstated.map(|(node, _)| node.clone()).collect();
         if nodes.is_empty() {
             return Ok(());
@@ -238,7 +238,7 @@ impl MachineReplies {
     }
 
     /// Only a single, readable reply says what a machine has.
-    pub(super) fn usable(&self) -> Vec<(&String, &StatusPollReply)> {
+    pub(super) fn readable(&self) -> Vec<(&String, &StatusPollReply)> {
         let usable = self.by_machine.iter().filter_map(|(node, replies)| match replies.as_slice() {
             [Some(reply)] => Some((node, reply)),
             _ => None,
@@ -252,7 +252,7 @@ impl MachineReplies {
     }
 
     /// Makes the replies refer to a later state.
-    pub(super) fn carry_over(&mut self, later: Arc<Snapshot>) {
+    pub(super) fn rebase_on(&mut self, later: Arc<Snapshot>) {
         if Arc::ptr_eq(&self.asked, &later) {
             return;
         }

@@ -18,7 +18,7 @@ use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
 
 use super::PolledState::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
 use super::{Finding, MachineView, PolledState, Repair};
-use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
+use crate::control::state::{ModuleRevisions, PLAN, RevisionRole, has_no_plan};
 
 /// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
 /// `DENIED`, which is higher than any real version.
@@ -34,7 +34,7 @@ pub(super) struct Expected<'a> {
 pub(super) struct ExpectedModule<'a> {
     pub name: &'a str,
     pub revisions: &'a ModuleRevisions,
-    pub side: Side,
+    pub role: RevisionRole,
     /// The ID of an active rollout, and the machines that it still has to change.
     pub awaiting_turn: Option<(String, BTreeSet<String>)>,
     /// Config values that others have written directly into the bucket, by machine and name.
@@ -61,7 +61,7 @@ fn settled(state: PolledState, reason: &str) -> Finding {
 
 /// A state that the machine leaves when it gets its entries.
 fn needs_entries(state: PolledState, reason: &str) -> Finding {
-    Finding { repair: Some(Repair::Entries(None)), ..transient(state, reason) }
+    Finding { repair: Some(Repair::Entries { differing_value: None }), ..transient(state, reason) }
 }
 
 impl Finding {
@@ -101,7 +101,7 @@ impl Expected<'_> {
     ) -> MachineView {
         let mut modules = BTreeMap::new();
         for module in &self.modules {
-            if module.revisions.revision(module.side).plan_of(node).is_none() {
+            if module.revisions.revision(module.role).plan_of(node).is_none() {
                 continue;
             }
 
@@ -237,7 +237,7 @@ impl Expected<'_> {
 
 impl ExpectedModule<'_> {
     fn assignment(&self, node: &str) -> String {
-        self.revisions.entry(self.side, node, PLAN).unwrap_or_default()
+        self.revisions.entry(self.role, node, PLAN).unwrap_or_default()
     }
 
     /// The machine's values that no revision has. [`Self::direct`] is needed for them.
@@ -268,7 +268,7 @@ impl ExpectedModule<'_> {
             ));
         }
 
-        let declared = self.revisions.revision(self.side).machines.get(node)?;
+        let declared = self.revisions.revision(self.role).machines.get(node)?;
         let wanted =
             |name: &String| declared.get(name).or_else(|| self.direct.get(&(node.to_owned(), name.clone())));
         let mut names = declared.keys().chain(answer.values.keys());
@@ -278,7 +278,10 @@ impl ExpectedModule<'_> {
         // come from the machine's reply, so it has to be checked.
         let value = config_key(node, self.name, name).is_ok().then(|| name.clone());
         let reason = format!("the machine does not have the current value of the config key {name}");
-        Some(Finding { repair: Some(Repair::Entries(value)), ..transient(Behind, &reason) })
+        Some(Finding {
+            repair: Some(Repair::Entries { differing_value: value }),
+            ..transient(Behind, &reason)
+        })
     }
 }
 

@@ -61,8 +61,8 @@ fn has_later_revision(
 
     // The broker may offer an old assignment although the declaration has the machine's.
     let has_later_plan = reply.newer.get(module).and_then(|newer| newer.serial).is_some_and(|serial| {
-        let side = snapshot.rollouts(module).declared_side();
-        let signature = snapshot.modules.get(module).and_then(|revisions| revisions.signature(side, node));
+        let role = snapshot.rollouts(module).declared_role();
+        let signature = snapshot.modules.get(module).and_then(|revisions| revisions.signature(role, node));
         serial > declared.saturating_add(FURTHER_SERIALS)
             && signature.is_none_or(|(_, signed)| serial > signed)
     });

@@ -4,8 +4,8 @@
 //! This file, `ask` and `services` collect the facts. `judge` and `status` draw the conclusions in plain
 //! code.
 //!
-//! The client's latest report is the source of its reply. A status poll adds what the machine can't know: that it
-//! is offline, cloned or behind. `serve` repeats the status poll, and sends machines what they have missed.
+//! A client answers from its latest report. A status poll adds what the machine can't know: that it is
+//! offline, cloned or behind. `serve` repeats the status poll, and sends machines what they have missed.
 
 mod ask;
 mod judge;
@@ -71,7 +71,7 @@ pub(crate) struct Finding {
     /// was [skipped](Self::skipped).
     #[serde(skip)]
     pub is_expected: bool,
-    /// Nothing that would change the state is on its way to the machine.
+    /// No update that would change the state is pending.
     #[serde(skip)]
     pub is_settled: bool,
     /// The machine should no longer have files of the module.
@@ -87,13 +87,13 @@ pub(crate) struct Finding {
 /// What a machine may have missed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Repair {
-    /// The entries of the module, and that of this config value even if it is no longer declared, because the
+    /// The entries of the module, and that of `differing_value` even if it is no longer declared, because the
     /// machine may have missed its deletion.
-    Entries(Option<String>),
+    Entries { differing_value: Option<String> },
     /// The vault's announcements that these secrets have these versions.
     Secrets(Vec<(String, u64)>),
-    /// The machine has something newer than the services, until an operator runs this command. It is told of
-    /// the `secrets` as above, or else gets its entries.
+    /// The machine has newer data than `serve` or the vault, until an operator runs this command. It is told
+    /// of the `secrets` as above, or else gets its entries.
     Restored { command: String, secrets: Vec<(String, u64)> },
 }
 
@@ -143,19 +143,19 @@ pub(crate) async fn status_poll(
     nodes: &BTreeSet<String>,
     replies: &mut MachineReplies,
 ) -> Result<BTreeMap<String, MachineView>, MeshError> {
-    replies.renew(&connections.mesh, store.load().await?, nodes).await?;
+    replies.poll(&connections.mesh, store.load().await?, nodes).await?;
     let last_seen_at = last_seen(&connections.state).await?;
 
     // The state is read again, so that no machine is judged by a revision that was replaced meanwhile.
     let snapshot = store.load().await?;
-    replies.carry_over(Arc::clone(&snapshot));
-    let usable = replies.usable();
+    replies.rebase_on(Arc::clone(&snapshot));
+    let readable = replies.readable();
 
-    let versions = current_versions(connections, &usable).await;
-    let lost = restored::lost_secrets(connections, &usable, versions.as_ref()).await;
-    let modules = expected_modules(&connections.mesh, store, &snapshot, &usable).await?;
+    let versions = current_versions(connections, &readable).await;
+    let lost = restored::lost_secrets(connections, &readable, versions.as_ref()).await;
+    let modules = expected_modules(&connections.mesh, store, &snapshot, &readable).await?;
     let expected = Expected { modules, versions };
-    replies.losses = RestoreLosses::reported(&snapshot, &usable, &lost);
+    replies.losses = RestoreLosses::reported(&snapshot, &readable, &lost);
 
     let mut views = BTreeMap::new();
     for node in nodes {
@@ -183,16 +183,16 @@ async fn expected_modules<'a>(
     let mut modules = Vec::new();
     for (name, revisions) in &snapshot.modules {
         let rollouts = snapshot.rollouts(name);
-        let side = rollouts.declared_side();
+        let role = rollouts.declared_role();
         let mut module =
-            ExpectedModule { name, revisions, side, awaiting_turn: None, direct: BTreeMap::new() };
+            ExpectedModule { name, revisions, role, awaiting_turn: None, direct: BTreeMap::new() };
 
         if let Some(active) = rollouts.active() {
             let (mut progress, _) = store.progress(name).await?;
-            progress.follow(active, revisions);
-            let left =
-                progress.machines.keys().filter(|node| progress.side_of(active.state, node) != Some(side));
-            module.awaiting_turn = Some((active.id.clone(), left.cloned().collect()));
+            progress.sync_with(active, revisions);
+            let not_yet_updated =
+                progress.machines.keys().filter(|node| progress.role_for(active.state, node) != Some(role));
+            module.awaiting_turn = Some((active.id.clone(), not_yet_updated.cloned().collect()));
         }
 
         if let Some(scope) = undeclared_values_scope(&module, replies) {
@@ -200,7 +200,7 @@ async fn expected_modules<'a>(
             // Entries that were written from the declaration have a mark.
             let direct = rows.into_iter().filter(|(_, row)| row.mark.is_none());
             module.direct =
-                direct.filter_map(|(place, row)| Some((place, ShortDigest::of(row.value?)))).collect();
+                direct.filter_map(|(key, row)| Some((key, ShortDigest::of(row.value?)))).collect();
         }
         modules.push(module);
     }
@@ -218,7 +218,7 @@ fn undeclared_values_scope(
         let mut names = module.undeclared_values(node, reply);
         if !names.is_empty() {
             // A name that was declared earlier may have a direct value now.
-            names.extend(module.revisions.earlier.iter().cloned());
+            names.extend(module.revisions.replaced_settings.iter().cloned());
             only.insert((*node).clone(), names);
         }
     }

@@ -11,17 +11,17 @@ use quartermaster_mesh_proto::rollout::{
 };
 use quartermaster_mesh_proto::status_poll::{StatusPollReply, inputs_id};
 
-use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, RevisionRole, Snapshot};
 
 /// What was declared when a status poll began, by module.
-pub(super) struct PolledDeclaration<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
+pub(super) struct PolledDeclaration<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, RevisionRole)>);
 
 impl<'a> PolledDeclaration<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Self {
         let mut modules = BTreeMap::new();
         for (name, part) in &snapshot.modules {
             let revisions: &ModuleRevisions = part;
-            modules.insert(name.as_str(), (revisions, snapshot.rollouts(name).declared_side()));
+            modules.insert(name.as_str(), (revisions, snapshot.rollouts(name).declared_role()));
         }
         Self(modules)
     }
@@ -32,9 +32,9 @@ impl<'a> PolledDeclaration<'a> {
         module: &str,
         node: &str,
     ) -> Option<(ShortDigest, impl Iterator<Item = (&'a String, &'a ShortDigest)>)> {
-        let (revisions, side) = *self.0.get(module)?;
-        let plan = ShortDigest::of(revisions.entry(side, node, PLAN)?);
-        let inputs = revisions.revision(side).machines.get(node)?;
+        let (revisions, role) = *self.0.get(module)?;
+        let plan = ShortDigest::of(revisions.entry(role, node, PLAN)?);
+        let inputs = revisions.revision(role).machines.get(node)?;
         Some((plan, inputs.iter().filter(|(name, _)| *name != PLAN)))
     }
 
@@ -49,8 +49,8 @@ impl<'a> PolledDeclaration<'a> {
     }
 
     fn declared(&self, module: &str, node: &str) -> Option<&'a Inputs> {
-        let (revisions, side) = *self.0.get(module)?;
-        revisions.revision(side).machines.get(node).map(AsRef::as_ref)
+        let (revisions, role) = *self.0.get(module)?;
+        revisions.revision(role).machines.get(node).map(AsRef::as_ref)
     }
 
     /// Adapts a reply to a `later` declaration, by describing the confirmed modules that differ.

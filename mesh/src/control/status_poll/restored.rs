@@ -179,6 +179,6 @@ impl Expected<'_> {
     /// Whether the declaration has the module's assignment for a machine, or its removal.
     fn has_signature(&self, module: &str, node: &str) -> bool {
         let declared = self.modules.iter().find(|declared| declared.name == module);
-        declared.is_some_and(|declared| declared.revisions.signature(declared.side, node).is_some())
+        declared.is_some_and(|declared| declared.revisions.signature(declared.role, node).is_some())
     }
 }

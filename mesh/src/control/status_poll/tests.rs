@@ -22,7 +22,7 @@ use super::question::PolledDeclaration;
 use super::services::ServiceStates;
 use super::{MemberState, MeshStatus, PolledState};
 use crate::control::seeds;
-use crate::control::state::{ModuleRevisions, PLAN, Side};
+use crate::control::state::{ModuleRevisions, PLAN, RevisionRole};
 
 const SECRET: &str = "own/app/key";
 /// Reasons contain the texts of templates and commands, which can say anything.
@@ -129,7 +129,7 @@ async fn status_poll(machines: &BTreeMap<String, &str>, has_vault: bool, random:
     let declared = machines.keys().filter(|node| !machines[*node].ends_with("removal"));
     revisions.target.machines = declared.map(|node| (node.clone(), inputs.clone().into())).collect();
 
-    let question = PolledDeclaration([("app", (&revisions, Side::Target))].into());
+    let question = PolledDeclaration([("app", (&revisions, RevisionRole::Target))].into());
     for (node, own) in &mut replies {
         for reply in own.iter_mut().flatten() {
             reply.shorten(&question.request(node).declared);
@@ -146,7 +146,7 @@ async fn status_poll(machines: &BTreeMap<String, &str>, has_vault: bool, random:
     let module = ExpectedModule {
         name: "app",
         revisions: &revisions,
-        side: Side::Target,
+        role: RevisionRole::Target,
         awaiting_turn: queue,
         direct: BTreeMap::new(),
     };

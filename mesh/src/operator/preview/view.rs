@@ -32,7 +32,7 @@ impl<'a> MeshView<'a> {
         let mut view = Self::default();
         for (name, part) in &snapshot.modules {
             let revisions: &ModuleRevisions = part;
-            view.0.insert(name, (revisions, revisions.revision(snapshot.rollouts(name).declared_side())));
+            view.0.insert(name, (revisions, revisions.revision(snapshot.rollouts(name).declared_role())));
         }
         view
     }
@@ -40,7 +40,7 @@ impl<'a> MeshView<'a> {
     /// Returns the view after these changes.
     pub(super) fn with(mut self, modules: &'a BTreeMap<String, ModuleChange>) -> Self {
         for (name, ModuleChange { revisions, rollouts, .. }) in modules {
-            self.0.insert(name, (revisions, revisions.revision(rollouts.declared_side())));
+            self.0.insert(name, (revisions, revisions.revision(rollouts.declared_role())));
         }
         self
     }

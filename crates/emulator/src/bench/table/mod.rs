@@ -16,7 +16,7 @@ use self::rows::{FigureRow, FigureTable, MeasuredProgram};
 use super::report::{MachineInfo, Versions};
 use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, split_command};
 use crate::program;
-use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+use crate::stage::{LabError, NatsServerArg, ProgressView, block_on, until_interrupted, work_dir};
 
 /// Arguments of `quartermaster-lab figures`.
 #[derive(Debug, Clone, clap::Args)]
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &FiguresArgs) -> Exit {
     match split_command("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
         Ok(against) => block_on(async {
             let [provisioner, lab] =
-                ["quartermaster", "quartermaster-lab"].map(|name| program(name).map_err(StageError::Program));
+                ["quartermaster", "quartermaster-lab"].map(|name| program(name).map_err(LabError::Program));
             let programs = BenchPrograms {
                 has_init: false,
                 provisioner: provisioner?,
@@ -127,7 +127,7 @@ struct Tables {
 }
 
 impl Tables {
-    async fn print(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), StageError> {
+    async fn print(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), LabError> {
         let versions = Versions::of(&self.programs, None);
         print(&format!("{}\n{}, {}", MachineInfo::detect().line(), versions.quartermaster, versions.broker));
 
@@ -143,7 +143,7 @@ impl Tables {
         table: FigureTable,
         args: &FiguresArgs,
         against: Option<&[String]>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), LabError> {
         let mut rows = Vec::new();
         for row in table.rows(args.servers.into()) {
             let current = self.programs.clone();
@@ -177,7 +177,7 @@ impl Tables {
         programs: &BenchPrograms,
         setting: &BenchSetting,
         other_provisioner: Option<&[String]>,
-    ) -> Result<RunFigures, StageError> {
+    ) -> Result<RunFigures, LabError> {
         let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
         let mut run = BenchRun { programs, setting, other_provisioner, dir: &dir, view: &mut view };
         let setup = run.set_up_network(&mut self.children).await?;
@@ -192,6 +192,6 @@ impl Tables {
         let how = format!(
             "{provisioned} of {servers} servers came into service, and {duplicate_configures} were configured twice"
         );
-        Err(StageError::Ended { how, log: Vec::new() })
+        Err(LabError::Ended { how, log: Vec::new() })
     }
 }

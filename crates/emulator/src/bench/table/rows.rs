@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::columns::{
     CPU_TIME, DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, RATE, RENEWAL, TIME_TO_SERVICE,
 };
-use crate::bench::{BenchSetting, StagingMode};
+use crate::bench::{BenchSetting, CanaryMode};
 
 /// Servers that are provisioned before a measurement without the fleet connection, as many as in `bench`.
 const WARM_UP: usize = 50;
@@ -82,7 +82,7 @@ impl FigureTable {
             workers: 4,
             helper: "rules".to_owned(),
             network: "init".to_owned(),
-            staging: StagingMode::Fleet,
+            staging: CanaryMode::Fleet,
             proven: true,
             timeout: Duration::from_mins(10),
             ..BenchSetting::default()
@@ -97,7 +97,7 @@ impl FigureTable {
 
         let certificates = |it: &mut BenchSetting| {
             "x509".clone_into(&mut it.network);
-            it.staging = StagingMode::On;
+            it.staging = CanaryMode::On;
             it.proven = false;
             it.warm_up = WARM_UP.min(servers);
         };
@@ -155,7 +155,7 @@ impl FigureTable {
             ],
             Self::Fleets => vec![
                 large("settings of `init`", &|_| {}),
-                large("without canary rollout or fleet connection", &|it| it.staging = StagingMode::Off),
+                large("without canary rollout or fleet connection", &|it| it.staging = CanaryMode::Off),
                 large("with admission", &|it| it.admission = Some(Duration::ZERO)),
                 large("three instances on three brokers", &cluster),
                 large("settings of `init`", &|it| it.servers *= 5),

@@ -22,7 +22,7 @@ use quartermaster_mesh_proto::value::Json;
 use serde_json::json;
 
 use self::setup::{BenchMesh, BenchSize, NODE, module, secret};
-use crate::stage::{ChildProcess, NatsServerArg, StageError, block_on, http_get, until_interrupted};
+use crate::stage::{ChildProcess, LabError, NatsServerArg, block_on, http_get, until_interrupted};
 
 /// Arguments of `quartermaster-lab bench-node`.
 #[derive(Debug, Clone, clap::Args)]
@@ -50,7 +50,7 @@ pub(crate) fn bench(args: &NodeBenchArgs) -> Exit {
     block_on(run(args))
 }
 
-async fn run(args: &NodeBenchArgs) -> Result<Exit, StageError> {
+async fn run(args: &NodeBenchArgs) -> Result<Exit, LabError> {
     let nats = args.nats_server.find().await?;
     let size = BenchSize { modules: args.modules, files: args.files };
     let measured = until_interrupted(Box::pin(async {
@@ -73,7 +73,7 @@ const VAULT_LOAD_TIME: Duration = Duration::from_secs(5);
 /// As many as a client sends.
 const CONCURRENT_VAULT_REQUESTS: usize = 16;
 
-async fn measure(bench: &BenchMesh, changes: u32, idle: Duration) -> Result<NodeFigures, StageError> {
+async fn measure(bench: &BenchMesh, changes: u32, idle: Duration) -> Result<NodeFigures, LabError> {
     let mut figures =
         NodeFigures { modules: bench.size.modules, files: bench.size.files, ..NodeFigures::default() };
     let began = Instant::now();
@@ -95,7 +95,7 @@ async fn measure(bench: &BenchMesh, changes: u32, idle: Duration) -> Result<Node
     Ok(figures)
 }
 
-async fn wait_until_all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(), StageError> {
+async fn wait_until_all_applied(bench: &BenchMesh, client: &mut ChildProcess) -> Result<(), LabError> {
     let timeout_message = "some modules were not applied";
     let reports = bench.controller.client().subscribe("prov.applied.>").await;
     let mut reports = reports.map_err(|_| client.too_late(timeout_message, APPLY_LIMIT))?;
@@ -125,7 +125,7 @@ async fn change_all(
     bench: &BenchMesh,
     client: &ChildProcess,
     changes: u32,
-) -> Result<Vec<Duration>, StageError> {
+) -> Result<Vec<Duration>, LabError> {
     let mut times = Vec::new();
     for change in 0..changes {
         // This stride visits every module before it repeats one (unless their number is a multiple of 7,919).
@@ -163,7 +163,7 @@ async fn measure_idle(
     client: &ChildProcess,
     idle: Duration,
     figures: &mut NodeFigures,
-) -> Result<(), StageError> {
+) -> Result<(), LabError> {
     tokio::time::sleep(PAUSE_BEFORE_IDLE).await;
     let used = || {
         let client = client.usage().unwrap_or_default();
@@ -186,15 +186,15 @@ async fn measure_idle(
 }
 
 /// Bytes received and sent by the broker so far.
-async fn broker_bytes(port: u16) -> Result<u64, StageError> {
-    let page = http_get(port, "/varz").await.map_err(StageError::setup("the broker's monitoring page"))?;
+async fn broker_bytes(port: u16) -> Result<u64, LabError> {
+    let page = http_get(port, "/varz").await.map_err(LabError::setup("the broker's monitoring page"))?;
     let numbers: serde_json::Value = serde_json::from_str(&page).unwrap_or_default();
     let of = |name: &str| numbers.get(name).and_then(serde_json::Value::as_u64).unwrap_or_default();
     Ok(of("in_bytes") + of("out_bytes"))
 }
 
 /// Replies of the vault per second. Each is written to the audit log on disk first.
-async fn measure_vault_rate(bench: &BenchMesh) -> Result<f64, StageError> {
+async fn measure_vault_rate(bench: &BenchMesh) -> Result<f64, LabError> {
     let connection = bench.connect_as_client().await?;
     let client = VaultClient::new(connection, machine_key(&bench.client_state())?);
     // The registry says where each kind of value comes from. Its default entry tells how to reach the vault.

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::mesh::{LocalMesh, Programs, write_vault_key};
 use crate::program;
-use crate::stage::{ChildProcess, StageError, free_port};
+use crate::stage::{ChildProcess, LabError, free_port};
 
 pub(super) const NODE: &str = "bench";
 
@@ -57,8 +57,8 @@ pub(super) fn secret(number: u32) -> String {
 impl BenchMesh {
     /// Starts broker, vault and engine, and creates buckets, registry, assignments, config values and
     /// secrets.
-    pub(super) async fn start(size: BenchSize, nats: &Path) -> Result<Self, StageError> {
-        let temporary = tempfile::tempdir().map_err(StageError::setup("a temporary directory"))?;
+    pub(super) async fn start(size: BenchSize, nats: &Path) -> Result<Self, LabError> {
+        let temporary = tempfile::tempdir().map_err(LabError::setup("a temporary directory"))?;
         let dir = temporary.path();
         let keys = Site::create(&dir.join("mesh"))?;
         for account in [client_account(), Account::Engine { node: NODE.to_owned() }] {
@@ -68,7 +68,7 @@ impl BenchMesh {
         let monitor = free_port()?;
         let mut programs = Programs::default();
         let port = programs.start_broker(nats, dir, &format!("http: \"127.0.0.1:{monitor}\"\n")).await?;
-        let program = program("quartermaster-mesh").map_err(StageError::Program)?;
+        let program = program("quartermaster-mesh").map_err(LabError::Program)?;
         let mesh = LocalMesh::open(program, dir, port)?;
         let controller = mesh.connect(&Account::Controller).await?;
         let configurer = mesh.connect(&Account::Config).await?;
@@ -77,11 +77,11 @@ impl BenchMesh {
         let signer = keys.signer()?;
         write_registry(&controller, &signer, None, true).await?;
 
-        write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
+        write_vault_key(dir).map_err(LabError::setup("the vault's key"))?;
         programs.start_vault(&mesh).await?;
         for directory in ["root", "commands"] {
             fs::create_dir_all(dir.join(NODE).join(directory))
-                .map_err(StageError::setup("the machine's directory"))?;
+                .map_err(LabError::setup("the machine's directory"))?;
         }
         let user = rustix::process::geteuid().as_raw().to_string();
         let credentials = keys.path_of(&Account::Engine { node: NODE.to_owned() });
@@ -101,18 +101,18 @@ impl BenchMesh {
         self.mesh.dir.join(NODE).join("client")
     }
 
-    pub(super) async fn connect_as_client(&self) -> Result<BrokerConnection, StageError> {
+    pub(super) async fn connect_as_client(&self) -> Result<BrokerConnection, LabError> {
         self.mesh.connect(&client_account()).await
     }
 
-    pub(super) fn start_client(&self) -> Result<ChildProcess, StageError> {
+    pub(super) fn start_client(&self) -> Result<ChildProcess, LabError> {
         let mut command = self.mesh.client(NODE, &self.mesh.site.path_of(&client_account()));
         command.arg("--allow-root");
         ChildProcess::start("client", command, &self.mesh.dir, false)
     }
 
     /// Registers the machine's public key, so that the vault answers it, and stores a secret for each module.
-    async fn fill_vault(&self) -> Result<(), StageError> {
+    async fn fill_vault(&self) -> Result<(), LabError> {
         let (socket, modules) = (self.mesh.dir.join("vault").join("admin.sock"), self.size.modules);
         let key = machine_key(&self.client_state())?.public().to_string();
         let store = move || {
@@ -130,12 +130,12 @@ impl BenchMesh {
             Ok(())
         };
         let stored = tokio::task::spawn_blocking(store).await;
-        stored.unwrap_or_else(|error| Err(error.into())).map_err(StageError::setup("the vault's values"))
+        stored.unwrap_or_else(|error| Err(error.into())).map_err(LabError::setup("the vault's values"))
     }
 
     /// Assigns all modules. A module's first file contains its secret and its own config value; its other
     /// files share one template.
-    async fn assign_all(&self, signer: &SigningNkey) -> Result<(), StageError> {
+    async fn assign_all(&self, signer: &SigningNkey) -> Result<(), LabError> {
         let filler =
             "# a line as long as lines of configuration are, so that a file has a usual size\n".repeat(12);
         let first = format!("{filler}value = ${{config:first}}\npassword = ${{secret:pw}}\n");
@@ -146,7 +146,7 @@ impl BenchMesh {
             .collect();
         let bytes = bundle(&templates)?;
         let archive = self.mesh.dir.join("templates.tar");
-        fs::write(&archive, &bytes).map_err(StageError::setup("the templates"))?;
+        fs::write(&archive, &bytes).map_err(LabError::setup("the templates"))?;
         let digest = Digest::of(&bytes);
         for number in 0..self.size.modules {
             let name = module(number);

@@ -30,9 +30,7 @@ use self::system::{LocalSystem, ServiceManager, WebAppUnit};
 use super::cli::{MeshCli, ProgressLog};
 use crate::mesh::{LocalMesh, Programs};
 use crate::program;
-use crate::stage::{
-    ChildProcess, NatsServerArg, StageError, block_on, free_port, until_interrupted, work_dir,
-};
+use crate::stage::{ChildProcess, LabError, NatsServerArg, block_on, free_port, until_interrupted, work_dir};
 
 /// Per program.
 const LOG_LINES_ON_FAILURE: usize = 5;
@@ -54,16 +52,16 @@ pub(crate) fn demo(args: &NodeDemoArgs) -> Exit {
     block_on(run(args))
 }
 
-async fn run(args: &NodeDemoArgs) -> Result<Exit, StageError> {
+async fn run(args: &NodeDemoArgs) -> Result<Exit, LabError> {
     let nats = args.nats_server.find().await?;
     let (dir, _temporary) = work_dir(args.keep.as_deref())?;
     // Ports, keys and state of an earlier run would be mistaken for this one's.
-    if fs::read_dir(&dir).map_err(StageError::setup("the directory"))?.next().is_some() {
+    if fs::read_dir(&dir).map_err(LabError::setup("the directory"))?.next().is_some() {
         let source = io::Error::new(io::ErrorKind::DirectoryNotEmpty, "the directory is not empty");
-        return Err(StageError::Setup { what: "the directory for --keep", source });
+        return Err(LabError::Setup { what: "the directory for --keep", source });
     }
     // The engine doesn't follow symbolic links.
-    let dir = fs::canonicalize(dir).map_err(StageError::setup("the directory"))?;
+    let dir = fs::canonicalize(dir).map_err(LabError::setup("the directory"))?;
     let mut programs = Programs::default();
     let outcome = until_interrupted(Box::pin(run_mesh(&nats, &dir, &mut programs))).await;
     let log = programs.tails(LOG_LINES_ON_FAILURE);
@@ -85,13 +83,13 @@ async fn run(args: &NodeDemoArgs) -> Result<Exit, StageError> {
     Ok(Exit::Failure)
 }
 
-async fn run_mesh(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoResults, StageError> {
+async fn run_mesh(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoResults, LabError> {
     let log = ProgressLog::new();
     let system = LocalSystem::detect();
     log.say(&system.describe());
-    let mut program = program("quartermaster-mesh").map_err(StageError::Program)?;
+    let mut program = program("quartermaster-mesh").map_err(LabError::Program)?;
     if system.client.is_some() {
-        program = share_program(dir, &program).map_err(StageError::setup("a copy of quartermaster-mesh"))?;
+        program = share_program(dir, &program).map_err(LabError::setup("a copy of quartermaster-mesh"))?;
     }
     let cli = MeshCli { program: program.clone(), dir: dir.to_owned(), is_quiet: false, log };
     let port = free_port()?;
@@ -109,7 +107,7 @@ async fn run_mesh(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<De
     let reports = ReportLog::subscribe(&connection, log).await?;
 
     for machine in [DB, WEB] {
-        fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's directory"))?;
+        fs::create_dir(dir.join(machine)).map_err(LabError::setup("a machine's directory"))?;
         let token = zeroize::Zeroizing::new(cli.output(&["invite", machine]).await?);
         cli.run(&["join", "--dir", &format!("{machine}/credentials")], Some(&token)).await?;
         start_machine(programs, &mesh, &system, machine).await?;
@@ -151,9 +149,9 @@ async fn start_machine(
     mesh: &LocalMesh,
     system: &LocalSystem,
     machine: &str,
-) -> Result<(), StageError> {
+) -> Result<(), LabError> {
     let credentials =
-        prepare_machine(mesh, system, machine).map_err(StageError::setup("a machine's directory"))?;
+        prepare_machine(mesh, system, machine).map_err(LabError::setup("a machine's directory"))?;
     let own_uid = rustix::process::geteuid().as_raw().to_string();
     let user = system.client.as_ref().map_or(&own_uid, |client| &client.name);
     programs

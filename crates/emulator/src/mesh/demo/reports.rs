@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::report::{Action, FileReport, MissingReason, Outcom
 use tokio::time::Instant;
 
 use crate::mesh::cli::ProgressLog;
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 /// How often a condition is checked without a new report, because it may also depend on files.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,12 +27,9 @@ pub(super) struct ReportLog {
 }
 
 impl ReportLog {
-    pub(super) async fn subscribe(
-        connection: &BrokerConnection,
-        log: ProgressLog,
-    ) -> Result<Self, StageError> {
+    pub(super) async fn subscribe(connection: &BrokerConnection, log: ProgressLog) -> Result<Self, LabError> {
         let messages = connection.client().subscribe("prov.applied.>").await.map_err(std::io::Error::other);
-        let messages = messages.map_err(StageError::setup("the subscription to the machines' reports"))?;
+        let messages = messages.map_err(LabError::setup("the subscription to the machines' reports"))?;
         // After this, no report is missed.
         let _ = connection.client().flush().await;
         Ok(Self { log, messages, reports: Vec::new() })

@@ -20,7 +20,7 @@ use super::system::WebAppUnit;
 use super::{DemoCheck, DemoFile, DemoResults};
 use crate::mesh::cli::MeshCli;
 use crate::mesh::fleet::{APP, write_app};
-use crate::stage::StageError;
+use crate::stage::LabError;
 
 /// For steps that don't wait for the client's drift check, which runs once a minute.
 const STEP_TIMEOUT: Duration = Duration::from_secs(40);
@@ -49,7 +49,7 @@ fn random_secret() -> Zeroizing<String> {
 
 impl Demo {
     /// Runs the steps up to the first one that fails.
-    pub(super) async fn run(&mut self) -> Result<(), StageError> {
+    pub(super) async fn run(&mut self) -> Result<(), LabError> {
         let modules = self.catalog.modules();
         self.check_catalog(&modules).await?;
         self.assign(&modules).await?;
@@ -92,17 +92,17 @@ impl Demo {
         self.results.checks.push(DemoCheck { what, seen, note: note.to_owned() });
     }
 
-    async fn check_catalog(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
+    async fn check_catalog(&mut self, modules: &[DemoModule]) -> Result<(), LabError> {
         let directory = self.cli.dir.join("catalogue");
         for module in modules {
-            module.write(&directory).map_err(StageError::setup("the module catalog"))?;
+            module.write(&directory).map_err(LabError::setup("the module catalog"))?;
         }
         let output = self.cli.output(&["check", "catalogue"]).await?;
         self.record_check("the catalogue is valid", true, output.lines().last().unwrap_or_default());
         Ok(())
     }
 
-    async fn assign(&self, modules: &[DemoModule]) -> Result<(), StageError> {
+    async fn assign(&self, modules: &[DemoModule]) -> Result<(), LabError> {
         for module in modules {
             let directory = format!("catalogue/{}", module.name);
             let (file, templates) = (format!("{directory}/module.json"), format!("{directory}/templates"));
@@ -154,7 +154,7 @@ impl Demo {
     }
 
     /// Sets the missing values. The last is the binding, which a program beside a real database would set.
-    async fn set_missing_values(&self, secrets: &DemoSecrets) -> Result<(), StageError> {
+    async fn set_missing_values(&self, secrets: &DemoSecrets) -> Result<(), LabError> {
         self.cli.output(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
         self.cli.output(&["config", "set", WEB, "web", "workers", "4"]).await?;
         self.cli.run(&["vault", "set", "own/web/admin-password"], Some(&secrets.admin)).await?;
@@ -202,7 +202,7 @@ impl Demo {
     }
 
     /// Rotates the web app's password. Returns the old one when the new one is in its file.
-    async fn rotate(&mut self, secrets: &mut DemoSecrets) -> Result<Option<Zeroizing<String>>, StageError> {
+    async fn rotate(&mut self, secrets: &mut DemoSecrets) -> Result<Option<Zeroizing<String>>, LabError> {
         let before = self.unrelated_file_stamps();
         self.cli.run(&["vault", "rotate", "own/web/admin-password"], None).await?;
         let path = self.catalog.file(WEB, "etc/web/web.conf");
@@ -241,9 +241,9 @@ impl Demo {
 
     /// Gives a group of ten more machines a password with which their app fails. The change goes to two
     /// machines at a time, so it must be rolled back before it reaches more.
-    async fn stop_bad_secret(&mut self) -> Result<(), StageError> {
+    async fn stop_bad_secret(&mut self) -> Result<(), LabError> {
         let policy = json!({"max_parallel": 2, "min_healthy_time": "2s"});
-        write_app(&self.cli.dir, "${secret:password}", policy).map_err(StageError::setup("a module"))?;
+        write_app(&self.cli.dir, "${secret:password}", policy).map_err(LabError::setup("a module"))?;
         for line in
             ["group add apps app[01-10]", "vault set own/app/password < good", &format!("assign @apps {APP}")]
         {
@@ -256,7 +256,7 @@ impl Demo {
         let began = SystemTime::now();
         self.cli.run_line("vault set own/app/password < bad").await?;
         // The command fails if the change is rolled back, which is what should happen here.
-        let Err(StageError::Ended { log, .. }) = self.cli.run_line("rollout status app --watch").await else {
+        let Err(LabError::Ended { log, .. }) = self.cli.run_line("rollout status app --watch").await else {
             self.record_check("a bad secret was rolled back", false, "");
             return Ok(());
         };
@@ -311,7 +311,7 @@ impl Demo {
     }
 
     /// Records each file with its last action, its digest, and whether the file on disk has this digest.
-    async fn compare_files(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
+    async fn compare_files(&mut self, modules: &[DemoModule]) -> Result<(), LabError> {
         for module in modules {
             let state = self.cli.dir.join(module.machine).join("client");
             let root = self.catalog.file(module.machine, "").to_string_lossy().into_owned();

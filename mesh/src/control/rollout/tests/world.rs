@@ -19,7 +19,7 @@ use crate::control::rollout::schedule::{Ending, OnlineMachines};
 use crate::control::rollout::worker::run_phase;
 use crate::control::state::{
     MachineState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, PLAN, Progress,
-    ProgressUpdate, Revision, Side,
+    ProgressUpdate, Revision, RevisionRole,
 };
 use crate::error::MeshError;
 
@@ -303,7 +303,7 @@ impl PhasePort for Phase {
         let read = |world: &mut World| {
             let rollout = self.is_current(world).then(|| world.rollout().clone())?;
             if known.replace(ModuleVersion::default()).is_none() {
-                progress.follow(&rollout, &world.revisions);
+                progress.sync_with(&rollout, &world.revisions);
             }
             Some(rollout)
         };
@@ -319,12 +319,12 @@ impl PhasePort for Phase {
         self.exchange(call).await
     }
 
-    async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError> {
+    async fn give(&self, node: &str, role: RevisionRole) -> Result<Vec<ExpectedInput>, MeshError> {
         let write = |world: &mut World| {
             if !self.is_current(world) || world.is_blocked {
                 return Err(MeshError::Changed("the rollout".to_owned()));
             }
-            world.give(node, if side == Side::Target { world.target } else { Release::Old });
+            world.give(node, if role == RevisionRole::Target { world.target } else { Release::Old });
             Ok(Vec::new())
         };
         self.exchange(write).await?

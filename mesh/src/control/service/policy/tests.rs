@@ -33,7 +33,7 @@ fn repairs_back_off_until_recovery() {
             is_settled: false,
             is_leftover: false,
             has_files: false,
-            repair: (second != 10).then_some(Repair::Entries(None)),
+            repair: (second != 10).then_some(Repair::Entries { differing_value: None }),
         };
         let view = MachineView { modules: [("app".to_owned(), found)].into(), ..MachineView::default() };
         !repairs.due(&[("web1".to_owned(), view)].into()).is_empty()

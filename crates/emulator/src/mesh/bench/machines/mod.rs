@@ -21,7 +21,7 @@ use self::results::MeshRun;
 use self::site::{INVITATION, SiteSize};
 use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
 use crate::program;
-use crate::stage::{NatsServerArg, StageError, block_on, until_interrupted, work_dir};
+use crate::stage::{LabError, NatsServerArg, block_on, until_interrupted, work_dir};
 
 /// Arguments of `quartermaster-lab bench-mesh`.
 #[derive(Debug, Clone, clap::Args)]
@@ -78,19 +78,18 @@ struct MeshBuild {
 }
 
 impl MeshBuild {
-    fn current() -> Result<Self, StageError> {
+    fn current() -> Result<Self, LabError> {
         Ok(Self {
             name: "current",
-            mesh: program("quartermaster-mesh").map_err(StageError::Program)?,
-            lab: std::env::current_exe().map_err(StageError::Program)?,
+            mesh: program("quartermaster-mesh").map_err(LabError::Program)?,
+            lab: std::env::current_exe().map_err(LabError::Program)?,
         })
     }
 
-    fn baseline(dir: &Path) -> Result<Self, StageError> {
+    fn baseline(dir: &Path) -> Result<Self, LabError> {
         let find = |name: &str| {
             let path = dir.join(name);
-            path.canonicalize()
-                .map_err(|source| StageError::Start { name: path.display().to_string(), source })
+            path.canonicalize().map_err(|source| LabError::Start { name: path.display().to_string(), source })
         };
         Ok(Self { name: "baseline", mesh: find("quartermaster-mesh")?, lab: find("quartermaster-lab")? })
     }
@@ -101,8 +100,8 @@ pub(crate) fn bench_mesh(args: &MeshBenchArgs) -> Exit {
         // A measurement starts this same command for each batch of machines. They join with the secret in the
         // file `INVITATION`, and run until the process is killed.
         if let Some(names) = &args.run_machines {
-            let dir = std::env::current_dir().map_err(StageError::setup("the machines"))?;
-            let token = std::fs::read_to_string(INVITATION).map_err(StageError::setup("the machines"))?;
+            let dir = std::env::current_dir().map_err(LabError::setup("the machines"))?;
+            let token = std::fs::read_to_string(INVITATION).map_err(LabError::setup("the machines"))?;
             let _machines = EmulatedMachines::start(&dir, &token, &names.names().collect::<Vec<_>>())?;
             return std::future::pending().await;
         }
@@ -116,7 +115,7 @@ pub(crate) fn bench_mesh(args: &MeshBenchArgs) -> Exit {
     })
 }
 
-async fn measure_all(args: &MeshBenchArgs, runs: &mut Vec<MeshRun>) -> Result<(), StageError> {
+async fn measure_all(args: &MeshBenchArgs, runs: &mut Vec<MeshRun>) -> Result<(), LabError> {
     let nats = args.nats_server.find().await?;
     let mut builds = vec![MeshBuild::current()?];
     builds.extend(args.baseline.as_deref().map(MeshBuild::baseline).transpose()?);
@@ -128,7 +127,7 @@ async fn measure_all(args: &MeshBenchArgs, runs: &mut Vec<MeshRun>) -> Result<()
         for machines in args.grow_from.into_iter().chain([args.machines]) {
             let dir =
                 if is_comparison { top.join(format!("{}-{machines}", build.name)) } else { top.clone() };
-            std::fs::create_dir_all(&dir).map_err(StageError::setup("the directory for a run"))?;
+            std::fs::create_dir_all(&dir).map_err(LabError::setup("the directory for a run"))?;
 
             let mesh =
                 FleetMesh::with_brokers(build.mesh.clone(), args.brokers.into(), &nats, &dir, &[]).await?;

@@ -18,7 +18,7 @@ use super::results::{MeshRun, cell};
 use super::site::{ExpectedFile, INVITATION, SiteSize};
 use crate::mesh::cli::ProgressLog;
 use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
-use crate::stage::{ChildProcess, StageError, Usage};
+use crate::stage::{ChildProcess, LabError, Usage};
 
 /// A process should need no more than about 10,000 open files.
 const MACHINES_PER_PROCESS: usize = 1_000;
@@ -93,7 +93,7 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    pub(crate) async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), StageError> {
+    pub(crate) async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), LabError> {
         self.declare().await?;
         self.join(lab).await?;
 
@@ -136,8 +136,8 @@ impl<'a> Measurement<'a> {
     }
 
     /// Writes the modules and their values, and assigns them to the group before any machine has joined.
-    async fn declare(&mut self) -> Result<(), StageError> {
-        self.size.write(&self.mesh.dir.join("declared")).map_err(StageError::setup("the modules"))?;
+    async fn declare(&mut self) -> Result<(), LabError> {
+        self.size.write(&self.mesh.dir.join("declared")).map_err(LabError::setup("the modules"))?;
 
         // The brokers of a cluster first elect a leader.
         let began = Instant::now();
@@ -157,9 +157,9 @@ impl<'a> Measurement<'a> {
     }
 
     /// Starts the machines in waves of one process. A wave starts when the earlier machines have their files.
-    async fn join(&mut self, lab: &Path) -> Result<(), StageError> {
+    async fn join(&mut self, lab: &Path) -> Result<(), LabError> {
         let token = self.mesh.run(&format!("invite web[1-{}]", self.size.machines)).await?;
-        std::fs::write(self.mesh.dir.join(INVITATION), token).map_err(StageError::setup("the invitation"))?;
+        std::fs::write(self.mesh.dir.join(INVITATION), token).map_err(LabError::setup("the invitation"))?;
         let sent = self.traffic().await;
         let began = self.start_counting("join");
 
@@ -192,7 +192,7 @@ impl<'a> Measurement<'a> {
         Ok(())
     }
 
-    async fn change_all(&mut self) -> Result<(), StageError> {
+    async fn change_all(&mut self) -> Result<(), LabError> {
         self.start_counting("change");
         let seconds = self.change_group().await?;
         self.add_figure("config value to all files, without a rollout, s", seconds);
@@ -203,7 +203,7 @@ impl<'a> Measurement<'a> {
     }
 
     /// Takes the medians of nine changes, each for a single machine.
-    async fn change_one(&mut self) -> Result<(), StageError> {
+    async fn change_one(&mut self) -> Result<(), LabError> {
         self.machines_with_own_title = self.names.iter().cycle().take(9).cloned().collect();
         let mut times = Vec::new();
         let mut messages = Vec::new();
@@ -239,7 +239,7 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    async fn status(&mut self) -> Result<(), StageError> {
+    async fn status(&mut self) -> Result<(), LabError> {
         let began = self.start_counting("status");
         let mut fewest = usize::MAX;
         for _ in 0..STATUS_RUNS {
@@ -253,7 +253,7 @@ impl<'a> Measurement<'a> {
     }
 
     /// The health check of `app` fails if its file contains `bad`, so the rollout restores the old one.
-    async fn roll_back(&mut self) -> Result<(), StageError> {
+    async fn roll_back(&mut self) -> Result<(), LabError> {
         let machines = self.machines(&self.names);
         let before = machines.files();
         let began = SystemTime::now();
@@ -269,7 +269,7 @@ impl<'a> Measurement<'a> {
 
     /// `status` only reads, so it doesn't help the machines. The change shows that they follow their values
     /// again.
-    async fn stall(&mut self, seconds: u32) -> Result<(), StageError> {
+    async fn stall(&mut self, seconds: u32) -> Result<(), LabError> {
         self.start_counting("stall");
         self.mesh.programs.signal("broker", Signal::STOP);
         sleep(Duration::from_secs(seconds.into())).await;
@@ -288,14 +288,14 @@ impl<'a> Measurement<'a> {
         Ok(())
     }
 
-    async fn change_group(&mut self) -> Result<f64, StageError> {
+    async fn change_group(&mut self) -> Result<f64, LabError> {
         let reached: Vec<_> =
             self.names.iter().filter(|name| !self.machines_with_own_title.contains(name)).cloned().collect();
         self.change("@web", &reached).await
     }
 
     /// Returns the seconds from the start of the command until the last of these machines has the new value.
-    async fn change(&mut self, target: &str, names: &[String]) -> Result<f64, StageError> {
+    async fn change(&mut self, target: &str, names: &[String]) -> Result<f64, LabError> {
         self.changes += 1;
         let title = format!("change{}", self.changes);
         let machines = self.machines(names);
@@ -309,7 +309,7 @@ impl<'a> Measurement<'a> {
         Ok(last.map_or(f64::NAN, |time| time.as_secs_f64()))
     }
 
-    async fn applied_machines(&self) -> Result<usize, StageError> {
+    async fn applied_machines(&self) -> Result<usize, LabError> {
         let status: Value = serde_json::from_str(&self.mesh.run("status --json").await?).unwrap_or_default();
         let modules = status.pointer("/modules/applied").and_then(Value::as_u64).unwrap_or_default();
         Ok(usize::try_from(modules).unwrap_or_default() / self.size.modules)
