@@ -4,7 +4,7 @@
 //! A provisioning attempt asks here before it sends `shutdown`, and defers its machine if the shutdown is *withheld*. A
 //! deferred machine gets no credentials either. `resume` allows the shutdowns that are withheld at that moment.
 //!
-//! After a restart, an instance's count comes from the journal's history of attempts. A cluster also counts the
+//! An instance keeps its count in the journal, so that no restart or `forget` resets it. A cluster also counts the
 //! shutdowns of all instances in one value of its bucket, which an instance updates before each shutdown. That value
 //! also has what `resume` has allowed, because a machine's next attempt may run on another instance.
 //!
@@ -19,10 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::mirror::BucketError;
 use crate::cluster::stored::{decode, encode};
 use crate::digest::short_digest;
+use crate::journal::JournalHandle;
 use crate::model::shutdowns::RECENT_MS;
 use crate::servers::ServerTracker;
-use crate::servers::store::ServerStore;
-use crate::servers::wiring::TrackerSettings;
 
 const SHUTDOWNS_KEY: &str = "shutdowns";
 /// Maximum number of withheld shutdowns that are remembered. That is as many machines as can wait for provisioning.
@@ -110,13 +109,9 @@ pub(crate) struct ShutdownLimit {
 }
 
 impl ShutdownLimit {
-    /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn from_journal(settings: &TrackerSettings, store: &ServerStore) -> Self {
-        let recent = settings.journal.shutdowns_since(store.now_ms().0.saturating_sub(RECENT_MS));
-        let of_new_machines =
-            recent.into_iter().filter(|shutdown| store.lock().records.get(&shutdown.name).is_none());
-        let at = of_new_machines.map(|shutdown| (shutdown.name, shutdown.at_ms)).collect();
-        Self { granted: GrantedShutdowns { at }, ..Self::default() }
+    pub(crate) fn from_journal(journal: &JournalHandle) -> Self {
+        let granted = journal.values(SHUTDOWNS_KEY).pop().map_or_default(|(_, granted)| granted);
+        Self { granted, ..Self::default() }
     }
 
     /// Whether an operator has allowed this shutdown, or it counts already.
@@ -189,6 +184,11 @@ impl ServerTracker {
             Err(_) => own.is_allowed(host, now_ms),
         };
         own.note(host, is_granted, now_ms);
+        if is_granted {
+            // The attempt flushes the journal when it records its intent to send `shutdown`.
+            let latest = GrantedShutdowns::latest(own.granted.at.clone().into_iter(), limit);
+            self.settings.journal.put(SHUTDOWNS_KEY.to_owned(), &latest);
+        }
 
         match stored {
             _ if is_granted => Ok(()),

@@ -150,7 +150,7 @@ impl wiring::TrackerSettings {
         });
 
         Arc::new(ServerTracker {
-            shutdown_limit: Mutex::new(ShutdownLimit::from_journal(&settings, &store)),
+            shutdown_limit: Mutex::new(ShutdownLimit::from_journal(&settings.journal)),
             settings,
             store,
             canary,

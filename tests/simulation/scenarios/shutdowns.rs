@@ -95,6 +95,23 @@ fn further_shutdowns_wait_for_resume() {
 }
 
 #[test]
+fn limit_survives_forget_and_a_restart() {
+    simulate(async {
+        let (mut site, _) = Site::running(json!({}), 1, |_| ()).await;
+        site.set_helper_line(REFUSES_DB);
+        let fleet = site.servers("db", 12).await;
+        site.shows(LATER, 0, "/overview/shutdowns/withheld", 7).await;
+
+        site.shows(LATER, 0, "/fleet/deferred", 7).await;
+        site.order("forget 'db*' --cause shut_down").await;
+        site.stop(0).await;
+        site.start(0).await;
+        sleep(Duration::from_mins(5)).await;
+        assert_eq!(fleet.count(ServerPhase::Stopped), 5);
+    });
+}
+
+#[test]
 fn cluster_has_one_limit() {
     simulate(async {
         let mut site = Site::shared(json!({"cluster": {"connection": "fleet"}}));

@@ -33,7 +33,7 @@ const STORES: &[Store] = &[
         folders: PROVISIONER,
         values: "server=SavedServer cycle=AttemptEntry attempt=ExplainedAttempt details=ServerDetails \
                  step=StoredRecord ledger=LedgerRecord record=ServerRecord orders=OperatorOrders \
-                 snapshot=ServerSnapshot record.sealed=PrivatePart",
+                 shutdowns=GrantedShutdowns snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
         name: "cluster",
