@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
 use quartermaster_actors::model::{PreflightGroup, PreflightReason};
+use quartermaster_actors::preflight::ConfirmedDestinations;
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -121,6 +122,10 @@ pub(crate) struct SnapshotsPage {
     pub state_dir: Option<PathBuf>,
     /// Hosts on this page.
     pub hosts: Vec<HostSnapshot>,
+    /// The undeclared brokers and SRV domains that confirmed servers use. Only on the first page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub confirmed_destinations: Option<ConfirmedDestinations>,
     /// The `after` of the next page. Null on the last one.
     pub next: Option<String>,
 }
@@ -263,6 +268,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         instance: api.instance.clone(),
         state_dir: api.config.get("state_dir").and_then(Value::as_str).map(PathBuf::from),
         hosts: Vec::new(),
+        confirmed_destinations: None,
         next: None,
     };
 
@@ -273,6 +279,8 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
     }
 
     let selection = Selection::of_configured(&api, &request.names).await?;
+    page.confirmed_destinations =
+        request.after.is_none().then(|| api.tracker.forecaster.confirmed_destinations());
     let mut size = 0;
     for name in selection.after(request.after.as_deref()) {
         let host = entry(name, api.tracker.snapshot(name).await.map_err(unreadable)?);

@@ -111,6 +111,21 @@ impl<'a> BrokerSettings<'a> {
     }
 }
 
+/// What is known about where a running server connects.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PresentBrokers<'a> {
+    Unknown,
+    Known(BrokerSettings<'a>),
+    /// Only the digest of the list is stored, and the new configuration has another.
+    Different,
+}
+
+impl<'a> From<BrokerSettings<'a>> for PresentBrokers<'a> {
+    fn from(settings: BrokerSettings<'a>) -> Self {
+        if settings.brokers.or(settings.srv_domain).is_some() { Self::Known(settings) } else { Self::Unknown }
+    }
+}
+
 /// A list of brokers, sorted and without duplicates. Choria may connect to any of them, so their order is no difference.
 pub(crate) fn broker_set(brokers: &str) -> String {
     let set: BTreeSet<_> = brokers.split(',').map(str::trim).collect();
@@ -298,19 +313,22 @@ impl NetworkDirectory {
     pub(crate) fn departure(
         &self,
         settings: BrokerSettings<'_>,
-        current_settings: BrokerSettings<'_>,
+        present: PresentBrokers<'_>,
     ) -> Option<Departure> {
         let placement = self.place(settings);
         if placement.is_unmonitored {
             return placement.network.map(Departure::Unmonitored);
         }
 
+        let present = match present {
+            PresentBrokers::Unknown => return None,
+            PresentBrokers::Known(present) => Some(present),
+            PresentBrokers::Different => None,
+        };
         if settings.brokers.is_none() {
-            let is_current_known =
-                current_settings.brokers.is_some() || current_settings.srv_domain.is_some();
             let digest = settings.digest();
             let is_unknown =
-                is_current_known && digest != current_settings.digest() && !self.has_own_srv_domain(settings);
+                Some(digest) != present.map(BrokerSettings::digest) && !self.has_own_srv_domain(settings);
             return is_unknown.then(|| match settings.srv_domain {
                 Some(domain) => {
                     Departure::UnknownSrvDomain { domain: escape_bounded(domain, MAX_BROKERS_CHARS), digest }
@@ -320,7 +338,9 @@ impl NetworkDirectory {
         }
 
         let brokers = placement.undeclared_brokers?;
-        (!share_a_broker(&brokers, current_settings.brokers?)).then_some(Departure::UnknownBrokers(brokers))
+        let keeps_one =
+            present.and_then(|present| present.brokers).is_some_and(|old| share_a_broker(&brokers, old));
+        (!keeps_one).then_some(Departure::UnknownBrokers(brokers))
     }
 
     /// Why a server with this configuration may not be found, for `check` and `helper test`.
@@ -543,7 +563,7 @@ mod tests {
         ] {
             let current_settings = BrokerSettings { brokers: current_settings, srv_domain: None };
             assert_eq!(
-                several().departure(listing(brokers), current_settings),
+                several().departure(listing(brokers), current_settings.into()),
                 expected,
                 "{brokers} {current_settings:?}"
             );
@@ -561,13 +581,14 @@ mod tests {
             (through("east.example.net"), listing("east:4222"), true),
             (nothing, listing("east:4222"), true),
             (nothing, through("example.net"), true),
+            (listing("typo:4222"), through("example.net"), true),
             (through("EAST.example.net"), through("east.example.net"), false),
             (through("example.net"), listing("east:4222"), false),
             (through("exmaple.net"), nothing, false),
             (nothing, nothing, false),
         ] {
             assert_eq!(
-                directory.departure(new, current_settings).is_some(),
+                directory.departure(new, current_settings.into()).is_some(),
                 is_departure,
                 "{new:?} {current_settings:?}"
             );

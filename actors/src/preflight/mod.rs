@@ -32,6 +32,7 @@ use crate::rules::needs_inventory_rpc;
 use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
+pub use self::forecast::departures::ConfirmedDestinations;
 pub use self::forecast::port::{PreflightInput, PreflightPort};
 pub use self::programs::ExternalPrograms;
 pub use self::settings::PreflightSettings;

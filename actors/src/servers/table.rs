@@ -199,6 +199,10 @@ impl RecordTable {
         brokers.is_some_and(|brokers| !self.confirmed_brokers.contains_key(&brokers))
     }
 
+    pub(crate) fn confirmed_broker_digests(&self) -> impl Iterator<Item = u64> {
+        self.confirmed_brokers.keys().copied()
+    }
+
     /// The number of slots whose servers don't have untried brokers.
     pub(crate) fn slots_with_tried_brokers(&self) -> usize {
         self.slots.values().filter(|(_, brokers)| !self.are_brokers_untried(*brokers)).count()

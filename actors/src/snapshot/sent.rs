@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
 use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
-use crate::model::network::{BROKERS, BrokerSettings, broker_set};
+use crate::model::network::{BROKERS, BrokerSettings, PresentBrokers, broker_set};
 
 /// The names of the parts for the key or CA that signed the credentials, and for the root CAs that the server trusts.
 const SIGNER: &str = "(signer)";
@@ -121,6 +121,13 @@ impl SentParts {
             return BrokerSettings::default();
         }
         BrokerSettings::read(|name| self.setting(name))
+    }
+
+    /// This configuration's brokers, for a comparison with those of a `new` one.
+    pub(crate) fn present_brokers<'a>(&'a self, new: BrokerSettings<'a>) -> PresentBrokers<'a> {
+        let Some(digest) = self.hidden.get(BROKERS) else { return self.broker_settings().into() };
+        let is_same = new.brokers.is_some_and(|new| short_digest(broker_set(new).as_bytes()) == *digest);
+        if is_same { new.into() } else { PresentBrokers::Different }
     }
 
     /// Whether a server that was provisioned as `host` runs under the name `running` with this configuration.

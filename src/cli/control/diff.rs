@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult, policy_warnings};
-use quartermaster_actors::preflight::{PreflightInput, PreflightPort as _};
+use quartermaster_actors::preflight::{ConfirmedDestinations, PreflightInput, PreflightPort as _};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
@@ -286,9 +286,11 @@ impl FleetDiff {
         let mut cases = Vec::new();
         // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
         let mut bindings = BTreeMap::new();
+        let mut confirmed = ConfirmedDestinations::default();
         let state_dir = loop {
             let page: SnapshotsPage =
                 instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
+            confirmed = page.confirmed_destinations.unwrap_or(confirmed);
             for host in page.hosts {
                 bindings.insert(host.name.clone(), host.binding);
                 cases.push(PreflightInput { host: host.name, snapshot: host.snapshot });
@@ -309,9 +311,10 @@ impl FleetDiff {
         }
 
         for batch in cases.chunks(BATCH_SIZE) {
-            let names = batch.iter().map(|case| case.host.to_string());
-            let preflight_results = preflight_checker.run_preflight(batch).await;
-            self.results.extend(names.zip(preflight_results));
+            for (case, mut result) in batch.iter().zip(preflight_checker.run_preflight(batch).await) {
+                confirmed.correct(&case.host, &mut result);
+                self.results.insert(case.host.to_string(), result);
+            }
         }
         Ok(())
     }

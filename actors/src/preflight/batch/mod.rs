@@ -32,7 +32,7 @@ use crate::admission::Applicant;
 use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::conditions::{ConditionKind, PreflightChecks};
-use crate::model::network::{BROKERS, BrokerSettings};
+use crate::model::network::{BROKERS, BrokerSettings, PresentBrokers};
 use crate::model::{AttemptError, PartChange, PreflightReason as Reason, PreflightResult};
 use crate::preflight::forecast::port::PreflightInput;
 use crate::preflight::settings::PreflightSettings;
@@ -405,11 +405,13 @@ impl<'a> PreflightBatch<'a> {
 
     /// Fails if the configuration would take the server out of our reach.
     fn check_departure(&self, server: &mut CheckedServer<'_>, reply: &HelperReply) -> Result<(), Problem> {
-        let present = server.snapshot.as_ref().map_or_default(|snapshot| snapshot.sent.broker_settings());
+        let (sent, new) =
+            (server.snapshot.as_ref().map(|snapshot| &snapshot.sent), BrokerSettings::of(reply));
+        let present = sent.map_or(PresentBrokers::Unknown, |sent| sent.present_brokers(new));
         let directory = self.site.network.directory();
         // A server that is in an unmonitored network already can't leave our reach.
-        let is_in_reach = !directory.place(present).is_unmonitored;
-        let departure = directory.departure(BrokerSettings::of(reply), present).filter(|_| is_in_reach);
+        let is_in_reach = !sent.is_some_and(|sent| directory.place(sent.broker_settings()).is_unmonitored);
+        let departure = directory.departure(new, present).filter(|_| is_in_reach);
         let Some(departure) = departure else { return Ok(()) };
 
         let problem = (Reason::ReplyUnfit, departure.to_string());

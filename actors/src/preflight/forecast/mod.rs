@@ -13,7 +13,7 @@
 //! is the lookup table of the rules, which is a file or an HTTP service.
 
 pub(crate) mod cache;
-mod departures;
+pub(crate) mod departures;
 mod fact_store;
 mod facts;
 mod host_keys;
