@@ -205,9 +205,7 @@ impl CanaryRollout {
             needs_authorization_check: is_renewal
                 && can_be_checked
                 && planned.rollback.is_none()
-                && !planned.is_handover,
-            // `--force` takes the server out of our reach, so it is not expected back.
-            is_expected_to_stay_out: planned.is_handover,
+                && !planned.skips_authorization_check,
             started: reprovision.map_or_else(|| self.store.now_ms(), |reprovision| reprovision.started),
             by: self.settings.identity.clone(),
             is_renewal,

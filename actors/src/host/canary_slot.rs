@@ -61,7 +61,7 @@ impl Attempt {
         }
 
         change.diff = self.diff_of(reply, token);
-        change.is_handover = self.is_handover(reply);
+        change.skips_authorization_check = self.is_forced_despite_a_problem(reply);
         change.snapshot = self.snapshot(reply, token, &credential).await;
         // This fails if the same configuration has already locked the server out twice.
         self.check_rescue(reply, &mut change)?;
@@ -76,11 +76,9 @@ impl Attempt {
         self.defer_if_unreachable(reply).await
     }
 
-    /// Whether this renewal is a *handover*: an operator's `--force` lets through a configuration that takes the server
-    /// out of our reach.
-    ///
-    /// Slow start ignores such a change, and no authorization check follows it.
-    fn is_handover(&self, reply: &HelperReply) -> bool {
+    /// Whether an operator's `--force` lets through a configuration that is unusable, or with which we could not
+    /// reprovision the server again.
+    fn is_forced_despite_a_problem(&self, reply: &HelperReply) -> bool {
         let store = &self.context.tracker.store;
         store.renewal_status(&self.identity).is_some_and(|renewal| renewal.is_forced)
             && self

@@ -30,7 +30,9 @@ pub(crate) struct RenewalTally {
     /// When each uncleared failure happened.
     failures: Vec<UnixMillis>,
     pub in_progress: usize,
-    /// Of those in progress, the servers that slow start counts: they are expected to come back.
+    /// Of those in progress, the servers whose network is reachable. The others must not delay an emergency renewal.
+    pub awaited: usize,
+    /// Of those awaited, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
     /// The diffs that have not worked yet, and that a server in progress has received. Emergency renewal tries such a
     /// diff on one server at a time.
@@ -124,13 +126,9 @@ impl fmt::Display for RenewalStop {
 impl ServerRecord {
     /// Whether we have reprovisioned the server, and the result is still open. With authorization checks, it stays open
     /// until the server's first check has a result.
-    ///
-    /// Servers that can't answer are not waited for: those whose network is unreachable, and those that `--force` has
-    /// sent out of our reach.
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
-        let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
-        (is_out_of_service && !self.is_forced_out_of_reach())
-            || (sends_checks && self.awaits_authorization_check())
+        let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way();
+        is_out_of_service || (sends_checks && self.awaits_authorization_check())
     }
 
     /// The diff that the server is known to have received in its latest renewal. `None` if nothing changed.
@@ -174,19 +172,21 @@ impl TrackerState {
                     .is_some_and(|provisioning| self.records.pace.has_worked(&provisioning.revision, diff))
             };
             let is_in_progress = record.is_renewal_in_progress(sends_checks);
+            let is_awaited = is_in_progress && !record.is_suspended();
             let untried_diff = record.received_diff().filter(|diff| !has_worked(diff));
-            tally.diffs_on_trial.extend(untried_diff.filter(|_| is_in_progress).cloned());
+            tally.diffs_on_trial.extend(untried_diff.filter(|_| is_awaited).cloned());
 
             if let Some(at) = self.uncleared_failure(record) {
                 tally.failures.push(at);
                 failed.push((host, record.received_diff()));
                 // While a failed server is in progress again, its diff is on trial and has no result yet.
-                if !is_in_progress && let Some(diff) = untried_diff {
+                if !is_awaited && let Some(diff) = untried_diff {
                     tally.known_bad.entry(diff.clone()).or_insert_with(|| host.clone());
                 }
             } else if is_in_progress {
                 tally.in_progress += 1;
-                tally.in_slow_start += usize::from(!record.is_expected_to_stay_out());
+                tally.awaited += usize::from(is_awaited);
+                tally.in_slow_start += usize::from(is_awaited && !record.is_expected_to_stay_out());
             }
         }
 

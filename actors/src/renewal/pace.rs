@@ -146,7 +146,7 @@ impl Pace {
     }
 
     pub(crate) fn is_below_max_concurrency(&self) -> bool {
-        self.tally.in_progress < self.max_concurrency
+        self.tally.awaited < self.max_concurrency
     }
 
     /// Whether few enough servers are in progress to add one.

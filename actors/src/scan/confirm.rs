@@ -557,7 +557,7 @@ impl FleetScanner {
     }
 
     /// Suspends a provisioning while the server's network is unreachable. A suspended provisioning gives up its canary
-    /// slot and counts against no limit, so that the other networks can continue.
+    /// slot and its place in slow start, so that the other networks can continue.
     fn update_suspension(&self, state: &mut TrackerState, host: &Identity, is_network_unreachable: bool) {
         let Some(record) = state.records.get(host).filter(|record| record.phase().is_under_way()) else {
             return;

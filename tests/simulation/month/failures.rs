@@ -195,10 +195,11 @@ impl FailureJudge {
             let waits_for_network = world.is_in_unreachable_network(&name)
                 || (machine.network().is_none() && world.has_unreachable_destination(&name));
             let is_suspended = waits_for_network && !renewal.has_failed();
-            renewal.standing = if is_suspended || operator.written_off.contains(&name) {
-                Standing::Uncertain
-            } else {
-                self.standing(&renewal, machine)
+            renewal.standing = match self.standing(&renewal, machine) {
+                _ if operator.written_off.contains(&name) => Standing::Uncertain,
+                // No instance can see a failure during the outage.
+                Standing::Failed(_) if is_suspended => renewal.standing,
+                standing => standing,
             };
 
             let works = machine.serves() && !machine.refuses_requests();

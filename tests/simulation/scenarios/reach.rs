@@ -122,6 +122,48 @@ fn forced_server_that_does_not_answer_has_failed() {
 }
 
 #[test]
+fn force_keeps_the_failure_limit_for_an_unusable_configuration() {
+    simulate(async {
+        let mut site = site(DRY_RUNS);
+        let fleet = site.serve(12).await;
+        site.set_helper_line("broker=nats://typo.invalid");
+        site.order("reprovision --all --force").await;
+
+        sleep(Duration::from_hours(1)).await;
+        assert_eq!((resets(&fleet), fleet.serving()), (5, 7));
+        site.shows(SOON, 0, "/outlook/failed", 5).await;
+    });
+}
+
+#[test]
+fn present_brokers_are_known_even_if_they_are_not_shown() {
+    let many: Vec<_> = (1..=20).map(|number| format!("nats://broker{number}.example.net:4222")).collect();
+    let undeclared = format!("broker={}", many.join(","));
+    let declared = format!("{undeclared},nats://broker.example.net:4000");
+
+    for (layout, line) in [(DRY_RUNS, undeclared), (DRY_RUNS, declared.clone()), (PLAIN, declared)] {
+        simulate(async move {
+            let mut site = site(layout);
+            site.set_helper_line(&line);
+            let fleet = site.serve(1).await;
+            site.order("reprovision --all").await;
+            fleet.serves_after(LATER, 2).await;
+            sleep(SOON).await;
+
+            site.set_helper_line(TYPO);
+            site.command("reprovision --all --reason test").await;
+            sleep(LATER).await;
+            // Without dry runs, only the real response shows the mistake.
+            assert_eq!(
+                (fleet.configures(), fleet.serving()),
+                (2, usize::from(layout.has_dry_runs)),
+                "{line}"
+            );
+        });
+    }
+}
+
+#[test]
 fn confirmed_server_vouches_for_its_broker() {
     simulate(async {
         let mut site = site(DRY_RUNS);
@@ -134,6 +176,22 @@ fn confirmed_server_vouches_for_its_broker() {
         site.order(&format!("reprovision {WEB1} --force")).await;
         fleet.serves_after(LATER, 6).await;
     });
+}
+
+#[test]
+fn emergency_renewal_keeps_the_server_in_provisioning_mode() {
+    for mistake in [TYPO, UNMONITORED] {
+        simulate(async move {
+            let mut site = site(DRY_RUNS);
+            site.files.settings["server_jwt_validity"] = json!("1h");
+            let fleet = site.serve(1).await;
+            site.set_helper_line(mistake);
+
+            until(Duration::from_hours(1), "the emergency", async || resets(&fleet) == 1).await;
+            sleep(LATER).await;
+            assert_eq!((fleet.configures(), fleet.count(ServerPhase::Provisioning)), (1, 1), "{mistake}");
+        });
+    }
 }
 
 #[test]

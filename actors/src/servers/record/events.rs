@@ -235,10 +235,7 @@ impl ServerRecord {
     /// The value of `failed_at` after this event. All that counts against the failure limit is decided here.
     fn failed_at_after(&self, event: &RecordEvent, now: UnixMillis) -> Option<UnixMillis> {
         let earlier = self.failed_at();
-        let renewal = self
-            .provisioning
-            .as_ref()
-            .filter(|provisioning| provisioning.is_renewal && !self.is_forced_out_of_reach());
+        let renewal = self.provisioning.as_ref().filter(|provisioning| provisioning.is_renewal);
         // One renewal fails only once, so a failure that `resume` has cleared doesn't return.
         let failed = match renewal {
             Some(renewal) => earlier.filter(|at| *at >= renewal.started).or(Some(now)),

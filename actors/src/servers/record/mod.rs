@@ -105,7 +105,7 @@ pub(crate) struct ServerProvisioning {
     /// This is stored so that the canary limit can be rebuilt from the records.
     pub is_proven: bool,
     /// The server is not expected to come back into service, so slow start ignores the provisioning. The server is to
-    /// be shut down, to wait in provisioning mode, or to leave our reach.
+    /// be shut down, or to wait in provisioning mode.
     #[serde(rename = "is_foreseen", skip_serializing_if = "std::ops::Not::not")]
     pub is_expected_to_stay_out: bool,
     /// The operator's request that this provisioning fulfills, identified by its `ReprovisionRequest::at`.
@@ -138,7 +138,8 @@ pub(crate) struct ServerProvisioning {
     /// What is known about the cause, if the server did not come back.
     #[serde(rename = "insight", skip_serializing_if = "Option::is_none")]
     pub loss_cause: Option<LossCause>,
-    /// The server's network is unreachable, so the provisioning counts against no limit until it can have a result.
+    /// The server's network is unreachable, so the provisioning has no result yet. It only counts toward the failure
+    /// limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_suspended: bool,
 }
@@ -213,8 +214,8 @@ pub(crate) struct PlannedProvisioning {
     pub rollback: Option<Rollback>,
     /// The server's version of Choria can be sent an authorization check.
     pub accepts_checks: bool,
-    /// `--force` has let through a configuration that is known to take the server out of our reach.
-    pub is_handover: bool,
+    /// An operator has accepted that the server may refuse our requests afterwards. It must still come into service.
+    pub skips_authorization_check: bool,
 }
 
 impl PlannedProvisioning {
@@ -454,9 +455,8 @@ impl ServerRecord {
             || (self.is_reprovisioning() && self.is_expected_to_stay_out() && !expects_shutdown)
     }
 
-    /// Whether `--force` has let through a configuration that takes the server out of our reach. Its silence is then
-    /// no failure of renewal.
-    pub(crate) fn is_forced_out_of_reach(&self) -> bool {
+    /// Whether `--force` has shut the server down or, in a record of 0.6.0 or older, has taken it out of our reach.
+    fn is_forced_out_of_reach(&self) -> bool {
         !self.is_reprovisioning()
             && self
                 .provisioning

@@ -339,7 +339,6 @@ fn failure_begins_and_ends_with_the_server_itself() {
         (vec![configuring(ServerProvisioning::default()), Configured, lost()], false),
         (vec![Expired], false),
         (vec![forced(), reprovisioned(), unchecked(), Configured, lost()], true),
-        (vec![forced(), reprovisioned(), configuring(foreseen.clone()), Configured, lost()], false),
         (vec![reprovisioned(), stuck(), checked(), Configured, Answered], true),
         (vec![reprovisioned(), stuck(), checked(), Configured, Answered, allows()], false),
         (vec![reprovisioned(), stuck(), checked(), Configured, Answered, CheckTimedOut], false),

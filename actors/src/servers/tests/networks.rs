@@ -4,8 +4,10 @@
 use quartermaster_proto::helper::HelperReply;
 
 use super::*;
-use crate::model::PartChange;
-use crate::model::network::{BROKERS, NetworkDirectory, NetworkName, NetworkProblem};
+use crate::model::conditions::PreflightChecks;
+use crate::model::network::{BROKERS, Departure, NetworkDirectory, NetworkName, NetworkProblem};
+use crate::model::{PartChange, PreflightReason, PreflightResult};
+use crate::preflight::ConfirmedDestinations;
 use crate::renewal::requests::ReprovisionReceipt;
 use crate::servers::ServerRequestError;
 use crate::snapshot::{SentParts, ServerSnapshot};
@@ -305,6 +307,54 @@ fn outage_stops_renewal_only_in_its_network() {
         site.set_down("east", false);
         sleep(10 * MINUTE).await;
         assert_eq!((count("east"), site.place_of(0)), (100, serving("east")));
+    });
+}
+
+#[test]
+fn servers_in_an_unreachable_network_count_toward_the_failure_limit() {
+    simulate(async {
+        let site = deployment();
+        site.send(0..1, "east", MINUTE).await;
+        site.send(1..2, "default", MINUTE).await;
+        site.request(0..1).await;
+        while site.world().networks.requests.is_empty() {
+            sleep(SECOND / 10).await;
+        }
+        site.set_down("east", true);
+
+        let options = ReprovisionOptions { max_failures: Some(1), ..ReprovisionOptions::default() };
+        site.tracker().renewal.request_reprovision(&[host(1)].into(), options).await;
+        sleep(40 * MINUTE).await;
+        assert_eq!(site.world().networks.requests, [("east", host(0))]);
+
+        site.set_down("east", false);
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.world().networks.requests, [("east", host(0)), ("default", host(1))]);
+    });
+}
+
+#[test]
+fn preview_of_a_command_accepts_the_brokers_of_confirmed_servers() {
+    simulate(async {
+        let site = deployment();
+        site.world().networks.brokers.insert(host(0), "alias:4222".to_owned());
+        site.provision(0..1, MINUTE).await;
+        site.world().networks.location.insert(host(0), "default".to_owned());
+        sleep(30 * MINUTE).await;
+        assert_eq!(site.place_of(0), serving("default"));
+
+        let sent = serde_json::to_string(&site.tracker().forecaster.confirmed_destinations()).unwrap();
+        let confirmed: ConfirmedDestinations = serde_json::from_str(&sent).unwrap();
+        for (brokers, would_fail) in [("alias:4222", false), ("typo:4222", true)] {
+            let checks = PreflightChecks {
+                problems: vec![(PreflightReason::ReplyUnfit, String::new())],
+                departure: Some(Departure::UnknownBrokers(brokers.to_owned())),
+                ..PreflightChecks::default()
+            };
+            let mut result = PreflightResult::of_checks(checks, Vec::new(), "web1");
+            confirmed.correct(&host(1), &mut result);
+            assert_eq!(result.would_fail(), would_fail, "{brokers}");
+        }
     });
 }
 
