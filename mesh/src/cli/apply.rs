@@ -155,7 +155,7 @@ impl Proposal {
         };
 
         let applied = AppliedDirectories::load(&connections.state).await;
-        let newly_listed = applied.newly_listed(&self.config_dir, &self.snapshot);
+        let newly_listed = applied.newly_listed(&self.config_dir);
         let is_asked = !newly_listed.is_empty() && matches!(vault, VaultNames::Known(_));
         let staged = if is_asked { staged_names(&self.operator).await? } else { BTreeSet::new() };
 

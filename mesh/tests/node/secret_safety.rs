@@ -233,6 +233,31 @@ async fn newly_listed_group_secret_must_exist() {
     team.fails("apply site", "so stage2 would get own/app/key instead").await;
 }
 
+/// No `apply` has recorded what its directory lists, as after an upgrade.
+#[tokio::test]
+async fn first_apply_needs_every_listed_group_secret() {
+    let team = Team::running("").await;
+    team.write_app("site", "${secret:key}", Value::Null);
+    for line in [
+        "group add staging stage1",
+        "group add canary web1",
+        "assign @all app --module site/modules/app/module.json --templates site/modules/app/templates",
+        "vault set own/app/key < production",
+        "vault set own/app/key/@canary < canary",
+    ] {
+        team.ok(line).await;
+    }
+
+    team.write(
+        "site/mesh.yaml",
+        "groups: {staging: [stage1], canary: [web1]}\nassignments: {'@all': [app]}\n\
+         secrets: [own/app/key/@canary, own/app/key/@staging]\n",
+    );
+    team.fails("apply site", "mesh.yaml:3: the vault has no secret own/app/key/@staging").await;
+    team.ok("vault set own/app/key/@staging < staging").await;
+    team.ok("apply site").await;
+}
+
 #[test]
 fn manual_escapes_every_secret() {
     let manual = quartermaster_test_support::repository().join("docs/mesh");

@@ -3,7 +3,8 @@
 //!
 //! Only new errors block a change. An unknown field, a missing `engine` and the list of secrets leave no
 //! trace in the declaration, so `apply` records them to tell later which are new. Nothing else depends on
-//! this record. A module that it lacks, as after an upgrade, is judged by its declaration alone.
+//! this record. For a module that it lacks, as after an upgrade, the mistakes of an unchanged plan count as
+//! old, and every listed secret counts as new.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigDir, DirectoryDeclaration};
 use crate::broker::BrokerConnection;
 use crate::broker::entries::{get, pack, put, unpack};
-use crate::control::state::{DeclaredState, Snapshot};
+use crate::control::state::DeclaredState;
 use crate::logged::OrLog as _;
 use crate::operator::preview::PreviewFindings;
 
@@ -79,11 +80,10 @@ impl AppliedDirectories {
         }
     }
 
-    /// The secrets for groups that the directory lists for the first time.
-    pub(crate) fn newly_listed(&self, directory: &ConfigDir, snapshot: &Snapshot) -> BTreeSet<String> {
-        let was_listed = |name: &str| match self.0.get(module_of(name)) {
-            Some(applied) => applied.group_secrets.contains(name),
-            None => snapshot.modules.get(module_of(name)).is_some_and(|module| module.has_group_secrets),
+    /// The secrets for groups that the directory is not known to have listed before.
+    pub(crate) fn newly_listed(&self, directory: &ConfigDir) -> BTreeSet<String> {
+        let was_listed = |name: &str| {
+            self.0.get(module_of(name)).is_some_and(|applied| applied.group_secrets.contains(name))
         };
         directory
             .secrets
