@@ -24,15 +24,14 @@ use super::file_changes::describe_files;
 use super::groups::describe_change;
 use super::removal::RemovalArgs;
 use super::rollout::{Following, follow_rollouts};
-use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_names};
+use super::secret_changes::{SentSecrets, modules_with_group_secrets, secret_names, staged_names};
 use super::secret_effects::{SecretDiffArgs, describe_secret};
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
-use super::secrets::{ask_remote, start_rollouts};
+use super::secrets::start_rollouts;
 use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::control::members::{MemberCache, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
-use crate::logged::OrLog as _;
 use crate::operator::config_dir::{
     AppliedDirectories, ConfigDir, Difference, DirectoryDeclaration, MeshFacts, VaultNames, differences,
 };
@@ -40,7 +39,6 @@ use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretRe
 use crate::operator::{
     Change, ChangeOrigin, ChangeOutcome, EarlierJinjaFile, Intent, ModuleChange, Operator,
 };
-use crate::vault::service::{AdminReply, AdminRequest};
 
 /// Changes are aligned up to this column.
 const MAX_WIDTH: usize = 60;
@@ -227,6 +225,7 @@ impl Proposal {
         if !args.now {
             let secrets: Vec<_> = self.change.given_secrets.iter().map(String::as_str).collect();
             self.operator.check_secret_rollout_support(&secrets).await?;
+            self.operator.check_first_value_support(&secrets, secret_names(&self.operator)).await?;
         }
         Ok(())
     }
@@ -293,13 +292,6 @@ fn read_members(site_args: &SiteArgs, dir: &Path) -> Result<MemberCache, MeshErr
     let broker = site_args.own_broker()?;
     let file = dir.join(MemberCache::FILE);
     MemberCache::exported(&file, broker.controller.public()).map_err(MeshError::read(&file))
-}
-
-/// Returns `None` if the vault doesn't list them.
-async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
-    let reply = ask_remote(operator, &AdminRequest::List.into()).await.or_log("list the secrets")?;
-    let AdminReply::Values(values) = reply else { return None };
-    Some(values.into_iter().map(|(name, _)| name).collect())
 }
 
 /// A line for each difference, with its number of machines in a second column.

@@ -132,7 +132,7 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
 /// Refuses a request that would deliver the values or secrets of a backup. The command checks that itself if it
 /// has the `site_args` of a mesh with its own broker, and otherwise has the vault do so. The vault's socket also
 /// works without any broker, and nothing is refused then.
-/// With `site_args`, it also refuses a request whose rollout an older `serve` or vault would skip.
+/// With `site_args`, it also refuses a request whose rollout a peer of 0.6.0 would get wrong.
 pub(super) async fn check_secret_restore_losses(
     site_args: Option<&SiteArgs>,
     route: &VaultRoute,
@@ -154,7 +154,12 @@ pub(super) async fn check_secret_restore_losses(
     let connect = async { site_args?.connect_to_read().await.or_log("connect to the broker") };
     if let Some(operator) = timeout(CONNECT_TIMEOUT, connect).await.or_log("wait for the broker").flatten() {
         let checks = async {
-            operator.check_secret_rollout_support(&names_to_stage(request, &names)).await?;
+            let staged = names_to_stage(request, &names);
+            operator.check_secret_rollout_support(&staged).await?;
+            // Neither an undo nor a deletion gives a machine its first value.
+            if matches!(request, OperatorRequest::Admin(_)) {
+                operator.check_first_value_support(&staged, secret_names(&operator)).await?;
+            }
             operator.check_secret_restore_losses(&names, is_deletion).await
         };
         match checks.await {
@@ -193,6 +198,13 @@ pub(super) async fn check_secret_restore_losses(
         "could not check whether values that belong with this secret were lost when a backup was restored",
     ]);
     Ok(())
+}
+
+/// The names of the stored secrets; `None` if the vault doesn't list them.
+pub(super) async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
+    let reply = ask_remote(operator, &AdminRequest::List.into()).await.or_log("list the secrets")?;
+    let AdminReply::Values(values) = reply else { return None };
+    Some(values.into_iter().map(|(name, _)| name).collect())
 }
 
 /// The names of the secrets that are being rolled out.

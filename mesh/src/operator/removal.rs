@@ -10,6 +10,7 @@ use quartermaster_mesh_proto::rollout::ShortDigest;
 use quartermaster_mesh_proto::transition::ChangeCause;
 use quartermaster_mesh_proto::version::Release;
 
+use super::old_peers::old_machines;
 use super::preview::machine_names;
 use super::{Change, ModuleChange, Operator};
 use crate::broker::BrokerConnection;
@@ -101,15 +102,9 @@ fn refuse_old_machines(
     required: &Requirements<'_>,
     releases: &BTreeMap<String, Release>,
 ) -> Result<(), MeshError> {
-    let is_old = |node: &&String| match releases.get(*node) {
-        Some(Release::Supported(version)) => version.is_unstated(),
-        Some(Release::Unsupported) => true,
-        None => false,
-    };
-
     let mut faults = Vec::new();
     for ((module, requirement), nodes) in required {
-        let old: Vec<_> = nodes.iter().filter(is_old).cloned().collect();
+        let old = old_machines(nodes, releases);
         if !old.is_empty() {
             faults.push(requirement.refusal(module, &machine_names(&old)));
         }

@@ -181,6 +181,24 @@ impl<'a> SecretReaders<'a> {
         effect
     }
 
+    /// The machines with a rollout policy for which `name` would be the first value of its secret. A single
+    /// machine's secret is never staged, so it has none.
+    pub(crate) fn staged_first_readers(&self, name: &str, stored: &BTreeSet<String>) -> BTreeSet<String> {
+        let (general_name, target) = split_target(name);
+        if target.is_some() && group_of(name).is_none() {
+            return BTreeSet::new();
+        }
+
+        let only_name = BTreeSet::from([name.to_owned()]);
+        let with_policy = self.with_policy.iter().filter(|(secret, _)| secret == general_name);
+        with_policy
+            .map(|(_, node)| node)
+            .filter(|node| self.source(general_name, node, stored).is_none())
+            .filter(|node| self.source(general_name, node, &only_name).is_some())
+            .cloned()
+            .collect()
+    }
+
     /// The secret that machines would get in place of `name`, which is not `stored`, with the names of those
     /// machines. Machines that already had a fallback `before` are left out.
     pub(crate) fn new_fallback(
