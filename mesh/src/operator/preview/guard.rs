@@ -26,10 +26,9 @@ pub(crate) async fn check_rendered_files(
     preview_findings(connection, MeshView::of(snapshot), modules).await.warnings_unless_faulty()
 }
 
-/// Returns the warnings for a setting in a mesh with a fixed list of users, where commands write each
-/// assignment or value directly into its bucket. Faults are only warnings there: without `apply`, a change
-/// has several steps, and the next one may repair what this one breaks. The change is only refused if a
-/// machine would write a wrong file without noticing.
+/// Like [`check_rendered_files`], for a setting in a mesh with a fixed list of users, where commands write each
+/// assignment or value directly into its bucket. A change of several steps remains possible there, because a
+/// missing value is no fault.
 pub(crate) async fn check_direct_write(
     connection: &BrokerConnection,
     node: &str,
@@ -49,13 +48,7 @@ pub(crate) async fn check_direct_write(
     let mut after = plan_for_empty_mesh(declared);
     after.retain(|module, _| *module == setting.module);
 
-    let findings = preview_findings(connection, MeshView::default().with(&before), &after).await;
-    if !findings.silent_faults.is_empty() {
-        return Err(MeshError::Refused(findings.silent_faults));
-    }
-
-    let faults = findings.faults.iter().map(|fault| format!("this will fail: {fault}"));
-    Ok(faults.chain(findings.warnings).collect())
+    preview_findings(connection, MeshView::default().with(&before), &after).await.warnings_unless_faulty()
 }
 
 /// Reads a machine's assignments and values from the buckets, as if they were a declaration.

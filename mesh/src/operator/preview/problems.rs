@@ -49,9 +49,6 @@ pub(crate) struct UnsetValue {
 pub(crate) struct PreviewFindings {
     /// The certain failures that the change would cause.
     pub faults: Vec<String>,
-    /// Those of the faults that machines would not notice.
-    #[serde(skip)]
-    pub silent_faults: Vec<String>,
     /// They include the missing values.
     pub warnings: Vec<String>,
     pub missing: Vec<UnsetValue>,
@@ -110,8 +107,8 @@ impl<'a> ProblemList<'a> {
             let names = machine_names(&machines);
             let node = machines.first().map_or("", String::as_str);
             let source = locate(node, module, None);
-            let is_certain = matches!(problem, Problem::Fails { .. } | Problem::Conflict { .. });
             let is_silent = matches!(problem, Problem::Hidden(_));
+            let is_certain = is_silent || matches!(problem, Problem::Fails { .. } | Problem::Conflict { .. });
 
             let text = match problem {
                 Problem::Fails { place: Some(place), error } => {
@@ -152,10 +149,6 @@ impl<'a> ProblemList<'a> {
             match (is_certain, existed_before) {
                 (_, true) if is_silent => {
                     found.warnings.push(format!("already wrong before this change: {text}"));
-                }
-                (_, false) if is_silent => {
-                    found.silent_faults.push(text.clone());
-                    found.faults.push(text);
                 }
                 (true, false) => found.faults.push(text),
                 (true, true) => found.warnings.push(format!("already failing before this change: {text}")),

@@ -103,9 +103,20 @@ async fn fixed_list_of_users_is_checked() {
 
     warned(&team, &assign("web1", "web"), &["config db is not set"]).await;
     team.ok(r#"config set web1 web db {"port":1}"#).await;
-    warned(&team, "config set web1 web db {}", &["this will fail", "template `a`, line 1"]).await;
-    warned(&team, &assign("web1", "base"), &["/etc/a also belongs to base"]).await;
-    assert_eq!(team.ok("config get web1 web db").await, "{}");
+    refused(&team, "config set web1 web db {}", &["template `a`, line 1"]).await;
+    assert_eq!(team.ok("config get web1 web db").await, r#"{"port":1}"#);
+    refused(&team, &assign("web1", "base"), &["/etc/a also belongs to base"]).await;
+
+    // A template and the structure of its value change in three steps.
+    module(&team, "web", Value::Null, &[("a", "{{ config.db.primary.port }}")]);
+    refused(&team, &assign("web1", "web"), &["template `a`, line 1"]).await;
+    warned(&team, "config unset web1 web db", &["config db is not set"]).await;
+    team.ok(&assign("web1", "web")).await;
+    team.ok(r#"config set web1 web db {"primary":{"port":1}}"#).await;
+
+    // A file moves to another module in two.
+    team.ok("unassign web1 web --keep-files").await;
+    team.ok(&assign("web1", "base")).await;
 }
 
 #[tokio::test]
