@@ -1,7 +1,8 @@
 //! Reads the values of secrets from standard input and from files, for `vault set` and `apply --secret`.
 //!
-//! A value is stored byte for byte, except for the newline that `echo` and editors add to one line of text. An
-//! empty value is what a failed command in a pipe leaves, and is refused.
+//! A value is stored byte for byte, except for what `echo` and editors add to text: the newline after a single
+//! line, and a byte order mark. An empty value is what a failed command in a pipe leaves, and is refused. So is
+//! text in UTF-16, which would put zero bytes into the files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,7 +14,6 @@ use quartermaster_mesh_proto::vault::{MAX_VALUE, SecretName};
 use quartermaster_mesh_render::template::chomped;
 use zeroize::Zeroizing;
 
-use super::site::warn;
 use crate::error::MeshError;
 use crate::vault::{SecretError, SecretValue};
 
@@ -36,6 +36,10 @@ pub(super) enum InputError {
     Read(#[source] std::io::Error),
     #[error("a value can have at most {MAX_VALUE} bytes")]
     TooLong,
+    #[error(
+        "the value is text in UTF-16, which programs would not recognize in their files: save it as UTF-8"
+    )]
+    Utf16,
     #[error(transparent)]
     Invalid(SecretError),
 }
@@ -59,42 +63,34 @@ impl TrimArgs {
             }
 
             let file = File::open(path).map_err(MeshError::read(path))?;
-            let warning_prefix = format!("{}: ", path.display());
             let value = self
-                .read(name, file, &warning_prefix)
-                .map_err(|error| MeshError::refused(format!("{warning_prefix}{error}")))?;
+                .read(name, file)
+                .map_err(|error| MeshError::refused(format!("{}: {error}", path.display())))?;
             values.push((name.clone(), value));
         }
         Ok(values)
     }
 
     /// Reads the value of the secret `name`.
-    pub(super) fn read(
-        self,
-        name: &str,
-        input: impl Read,
-        warning_prefix: &str,
-    ) -> Result<SecretValue, InputError> {
+    pub(super) fn read(self, name: &str, input: impl Read) -> Result<SecretValue, InputError> {
         let bytes = read_bounded(input)?;
+        let is_utf16 = is_utf16_text(&bytes);
         let value = SecretValue::new(self.trimmed(&bytes).to_vec());
         if SecretValue::new(bytes).is_blank() {
             return Err(InputError::Invalid(SecretError::Blank(name.to_owned())));
         }
-
-        // Binary keys can begin with the same bytes, but hardly ever continue as text.
-        let has_byte_order_mark = decode(value.expose()).is_ok_and(|text| text.as_bytes() != value.expose());
-        if has_byte_order_mark {
-            warn([format!(
-                "{warning_prefix}the value begins with a byte order mark, which is stored too; unless that is intended, \
-                 save the value as UTF-8 without one, and set it again"
-            )]);
+        if is_utf16 {
+            return Err(InputError::Utf16);
         }
         Ok(value)
     }
 
     fn trimmed(self, value: &[u8]) -> &[u8] {
+        // Binary keys can begin with the same bytes, but hardly ever continue as text.
+        let text = value.strip_prefix(BYTE_ORDER_MARK).filter(|text| std::str::from_utf8(text).is_ok());
+        let value = text.unwrap_or(value);
         if self.trim {
-            return value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii();
+            return value.trim_ascii();
         }
         chomped(value).filter(|line| !self.keep_newline && is_printable(line)).unwrap_or(value)
     }
@@ -103,6 +99,17 @@ impl TrimArgs {
 /// Whether this is text. The last byte of a binary key can be that of a newline.
 fn is_printable(line: &[u8]) -> bool {
     std::str::from_utf8(line).is_ok_and(|text| text.chars().all(|char| char == '\t' || !char.is_control()))
+}
+
+/// A binary key can begin with the byte order mark of UTF-16 and be valid in it. Its characters are then spread
+/// over the whole range, whereas text has mostly those of alphabets, or ends with a newline.
+fn is_utf16_text(value: &[u8]) -> bool {
+    let has_mark = matches!(value, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    has_mark
+        && decode(value).is_ok_and(|text| {
+            let alphabetic = text.chars().filter(|char| char.len_utf8() <= 2).count();
+            text.ends_with('\n') || 2 * alphabetic >= text.chars().count()
+        })
 }
 
 /// Reads up to one byte more than allowed, to detect values that are too long.
@@ -122,7 +129,7 @@ mod tests {
 
     #[test]
     fn only_one_line_of_text_loses_its_newline() {
-        let read = |input: &[u8]| TrimArgs::default().read("own/a/b", input, "").unwrap().expose().to_vec();
+        let read = |input: &[u8]| TrimArgs::default().read("own/a/b", input).unwrap().expose().to_vec();
 
         for input in ["pä\tss ", "pä\tss \n", "pä\tss \r\n", "pä\tss \n\n"] {
             assert_eq!(read(input.as_bytes()), "pä\tss ".as_bytes(), "{input:?}");
@@ -133,11 +140,29 @@ mod tests {
     }
 
     #[test]
+    fn text_is_never_stored_with_a_byte_order_mark() {
+        let read =
+            |input: &[u8]| TrimArgs::default().read("own/a/b", input).map(|value| value.expose().to_vec());
+
+        assert_eq!(read(b"\xef\xbb\xbfpass\r\n").unwrap(), b"pass");
+        assert_eq!(read(b"\xef\xbb\xbfa\nb\n").unwrap(), b"a\nb\n");
+        for text in ["\u{feff}pass", "\u{feff}пароль", "\u{feff}合言葉です\r\n"] {
+            for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+                let input: Vec<_> = text.encode_utf16().flat_map(bytes).collect();
+                assert!(matches!(read(&input), Err(InputError::Utf16)), "{text}");
+            }
+        }
+        for key in [b"\xef\xbb\xbf\x80\x01".as_slice(), b"\xff\xfe\x91\x7c\x13\xa5\x5e\x33"] {
+            assert_eq!(read(key).unwrap(), key);
+        }
+    }
+
+    #[test]
     fn blank_value_is_refused_with_every_option() {
         let blank = ["", "\n", " \t\r\n", "\u{feff}\r\n", "\u{a0}"].map(str::as_bytes);
         for input in blank.into_iter().chain([b"\xff\xfe\r\0\n\0".as_slice()]) {
             for (trim, keep_newline) in [(false, false), (true, false), (false, true)] {
-                assert!(TrimArgs { trim, keep_newline }.read("own/a/b", input, "").is_err(), "{input:?}");
+                assert!(TrimArgs { trim, keep_newline }.read("own/a/b", input).is_err(), "{input:?}");
             }
         }
     }

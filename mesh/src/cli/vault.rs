@@ -268,7 +268,7 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
             });
         }
         Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {
-            match trim.read(name, io::stdin().lock(), "") {
+            match trim.read(name, io::stdin().lock()) {
                 Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
                 Err(error) => return fail(&error.to_string()),
             }
