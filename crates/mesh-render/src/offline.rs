@@ -22,7 +22,7 @@ use crate::check::mistakes::{module_mistakes, sign_of_jinja};
 use crate::check::plans::{
     PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
 };
-use crate::template::{Template, near_misses};
+use crate::template::{Template, broken_placeholders, near_misses, utf16_placeholder};
 
 /// The file that declares a module.
 pub const MODULE: &str = "module.json";
@@ -227,7 +227,8 @@ pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Tem
         }
     };
 
-    findings.faults.extend(module_mistakes(&source, templates).iter().map(|fault| with_line(&source, fault)));
+    let mistakes = module_mistakes(&source, &plan.contents, templates);
+    findings.faults.extend(mistakes.iter().map(|fault| with_line(&source, fault)));
 
     let Some(templates) = templates else { return findings };
     let describe = |fault: PlanFault| match fault.in_file(&source) {
@@ -298,7 +299,16 @@ pub fn check_template(text: &[u8], filters: bool) -> Findings {
             return findings;
         }
     };
+    let broken = broken_placeholders(text, false);
+    findings.faults.extend(broken.iter().map(|(line, what)| format!("line {line}: {what}")));
+
+    // Without the template's entry, it is unknown whether the file is managed, or has an engine.
     findings.warnings = near_misses(text, &template, false);
+    findings.warnings.extend(utf16_placeholder(text).map(|line| {
+        format!(
+            "line {line}: only a managed file can have placeholders in UTF-16: save the template as UTF-8"
+        )
+    }));
     let alone: Templates = [(String::new(), text.into())].into();
     let jinja = sign_of_jinja("", Some(&alone));
     findings

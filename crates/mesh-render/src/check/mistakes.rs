@@ -1,16 +1,17 @@
 //! Finds mistakes in a module that cause no error on a machine, but give the wrong file: unknown fields,
-//! Jinja templates without `engine`, and Jinja variables without their prefix.
+//! Jinja templates without `engine`, placeholders that are copied as text, and Jinja variables without their prefix.
 //!
 //! Only the operator's commands look for them. Machines go on writing what an earlier release has accepted.
 
 use quartermaster_common::file::decode_any;
 use quartermaster_common::suggest::{hint, near};
-use quartermaster_mesh_proto::plan::{ModuleSource, Plan};
+use quartermaster_mesh_proto::plan::{Contents, ModuleSource, Plan, TemplateEngine, WriteMode};
 use quartermaster_mesh_proto::{FieldError, Kind};
 
 use super::ParsedTemplate;
 use crate::archive::Templates;
 use crate::template::jinja::JinjaTemplate;
+use crate::template::{broken_placeholders, utf16_placeholder};
 
 /// The names that are suggested for an unknown field.
 const FIELDS: &str = "at collection collections command comment comment-end credential digest engine files filters \
@@ -18,7 +19,11 @@ const FIELDS: &str = "at collection collections command comment comment-end cred
     provider provides provision provisions reference reload restart rollout secrets start template templates validate";
 
 /// The mistakes that a module's file shows. Without `templates`, only their names are checked.
-pub fn module_mistakes(source: &ModuleSource, templates: Option<&Templates>) -> Vec<FieldError> {
+pub fn module_mistakes(
+    source: &ModuleSource,
+    contents: &Contents,
+    templates: Option<&Templates>,
+) -> Vec<FieldError> {
     let mut mistakes: Vec<_> = source.unknown.iter().map(|place| unknown_field(place)).collect();
 
     for entry in source.template_entries().into_iter().filter(|entry| !entry.has_engine) {
@@ -32,6 +37,35 @@ pub fn module_mistakes(source: &ModuleSource, templates: Option<&Templates>) -> 
         let what =
             format!("`{name}` looks like Jinja, because {sign}, but would be written unrendered: {fix}");
         mistakes.push(FieldError::new(format!("{}.{field}", entry.place), what));
+    }
+
+    mistakes.extend(templates.into_iter().flat_map(|all| unrendered_placeholders(source, contents, all)));
+    mistakes
+}
+
+fn unrendered_placeholders(
+    source: &ModuleSource,
+    contents: &Contents,
+    templates: &Templates,
+) -> Vec<FieldError> {
+    let mut mistakes = Vec::new();
+    for entry in source.template_entries() {
+        let Some((field, name)) = entry.template else { continue };
+        let Some(bytes) = templates.get(&name) else { continue };
+        let file = contents.files.iter().find(|file| entry.path.as_ref() == Some(&file.path));
+        let is_jinja = file.is_some_and(|file| file.engine == TemplateEngine::Jinja);
+        let is_managed = file.is_some_and(|file| matches!(file.write, WriteMode::Managed(_)));
+
+        let mut found = broken_placeholders(bytes, is_jinja);
+        if !is_managed && let Some(line) = utf16_placeholder(bytes) {
+            let what = "placeholders in a UTF-16 template would be written unrendered: save it as UTF-8";
+            found.push((line, what.to_owned()));
+        }
+
+        let place = format!("{}.{field}", entry.place);
+        for (line, what) in found {
+            mistakes.push(FieldError::new(place.clone(), format!("`{name}`, line {line}: {what}")));
+        }
     }
     mistakes
 }

@@ -124,7 +124,7 @@ pub fn assignment_faults(
     plan: &Plan,
     templates: &Templates,
 ) -> Vec<String> {
-    let mistakes = module_mistakes(source, Some(templates)).into_iter().map(PlanFault::Field);
+    let mistakes = module_mistakes(source, &plan.contents, Some(templates)).into_iter().map(PlanFault::Field);
     let describe = |fault: PlanFault| match fault.in_file(source) {
         Some(fault) => source.describe(&fault),
         None => fault.to_string(),

@@ -440,23 +440,43 @@ fn probable_mistakes_are_warned_about() {
         ("", "{{ port.v }}", "Jinja needs"),
         (yaml, "a: ${secret:v}", "use the filter `json`"),
         (jinja, "a = {{ secret.v }}", "use the filter `toml`"),
-        (jinja, "a = ${config:v}", "in Jinja"),
+        (jinja, "a = ${port:v}", "in Jinja"),
     ] {
         assert!(warnings(members, template).contains(words), "{template}: {}", warnings(members, template));
     }
-    for miss in [
-        "${Config:v}",
-        "${config: v}",
-        "${ config:v}",
-        "${config.v}",
-        "${config:v",
-        "${config:}",
-        "$config:v",
-        "$(secret:v)",
-        "{config:v}",
-    ] {
+    for miss in ["${Config:v}", "${config.v}", "${config:}", "$config:v", "$(secret:v)", "{config:v}"] {
         assert!(warnings("", miss).contains("a placeholder has the form"), "{miss}");
     }
     let fine = "${config:v} $${config:v} ${PORT:-80} ${DIR} ${SHELL} ${dir:0:2} {port: 80} config: a.config.b ${secret:v}";
     assert_eq!(warnings("", fine) + &warnings(yaml, "a: ${secret:v|json}"), "");
+}
+
+#[test]
+fn unrendered_placeholders_are_mistakes() {
+    let mistakes = |members: &str, template: &[u8]| {
+        let text = format!(r#"{{"files":[{{"path":"/a","template":"a",{members}}}]}}"#);
+        let file = quartermaster_mesh_proto::plan::ModuleFile::read_named("m", text.as_bytes()).unwrap();
+        let templates = [("a".to_owned(), template.into())].into();
+        let found = mistakes::module_mistakes(&file.source, &file.contents, Some(&templates));
+        found.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+    };
+    let utf16 =
+        |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let owned = r#""owner-at-runtime":"owned""#;
+    let jinja = r#""owner-at-runtime":"owned","engine":"jinja""#;
+    let managed = r#""owner-at-runtime":"managed","managed":{"format":"ini"}"#;
+
+    assert!(mistakes(owned, &utf16("\na=${port:v}")).contains("line 2: placeholders in a UTF-16 template"));
+    assert_eq!(mistakes(managed, &utf16("a=${config:v}")) + &mistakes(owned, &utf16("${env:PATH}")), "");
+
+    for broken in ["${config: v}", "${ config:v}", "${secret :v}", "${config:v"] {
+        assert!(mistakes(owned, broken.as_bytes()).contains("a placeholder has the form"), "{broken}");
+    }
+    let of_others = b"${config:v} $${config: v} ${CONFIG:v} ${config.v} ${config: -1} ${dir: a} $(secret:v)";
+    assert_eq!(mistakes(owned, of_others), "");
+
+    let found = mistakes(jinja, b"{% raw %}\n{% endraw %}{#\n#}a = ${config:v}");
+    assert!(found.contains("line 3: this placeholder would be written unrendered: in Jinja"), "{found}");
+    let meant = b"{%- raw -%}${config:v}{% endraw %} {# ${secret:v} #} {{ '${config:v}' }} ${port:v}";
+    assert_eq!(mistakes(jinja, meant), "");
 }

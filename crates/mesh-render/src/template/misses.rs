@@ -1,30 +1,109 @@
 //! Finds what looks like a placeholder but isn't one, or doesn't mean what it seems to.
 //!
 //! Whatever isn't exactly `${kind:name}` is copied as text, so a typing mistake would reach the file
-//! unnoticed. These *near misses* become warnings for the template's author.
+//! unnoticed. These *near misses* become warnings for the template's author, because other programs have similar
+//! forms. Those that can only have been meant for the mesh are *broken placeholders*, which are errors.
 //!
 //! A Jinja template writes `{{ kind.name }}`, so there even a correct `${kind:name}` is a miss.
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::Kind;
 
-use super::{MAX_PLACEHOLDER, Placeholder, Template, TemplatePart, split_placeholder};
+use super::{MAX_PLACEHOLDER, Placeholder, Template, split_placeholder};
 use crate::encoding::Encoding;
 
 const MAX_MISSES: usize = 50;
+/// The names of the other kinds, such as `port`, are also common as variables of other programs.
+const DISTINCTIVE_KINDS: [Kind; 2] = [Kind::Config, Kind::Secret];
+
+/// Returns the line of the first placeholder in a UTF-16 template. Only a managed file's template is decoded, so
+/// the placeholders of others are copied as text.
+pub(crate) fn utf16_placeholder(bytes: &[u8]) -> Option<usize> {
+    let (Encoding::Utf16 { .. }, text) = Encoding::decode(bytes) else { return None };
+    let template = Template::parse(text.as_bytes(), false).ok()?;
+    template.placeholders().find(|found| Kind::from_name(&found.kind).is_some()).map(|found| found.line)
+}
+
+/// Returns the line of each broken placeholder, with its message.
+pub(crate) fn broken_placeholders(bytes: &[u8], is_jinja: bool) -> Vec<(usize, String)> {
+    let (_, text) = Encoding::decode(bytes);
+    let mut found = Vec::new();
+
+    for kind in DISTINCTIVE_KINDS.map(Kind::name) {
+        let (lines, fix) = if is_jinja {
+            let fix = format!(
+                "in Jinja, write `{{{{ {kind}.NAME }}}}`, or put it in a `{{% raw %}}` block if it is meant as text"
+            );
+            (placeholders_in_jinja(&text, kind), fix)
+        } else {
+            let lines = (1..).zip(text.lines()).filter(|(_, line)| has_malformed_placeholder(line, kind));
+            let fix = format!("a placeholder has the form `${{{kind}:NAME}}`");
+            (lines.map(|(number, _)| number).collect(), fix)
+        };
+        let message = format!("this placeholder would be written unrendered: {fix}");
+        found.extend(lines.into_iter().map(|line| (line, message.clone())));
+    }
+
+    found.sort();
+    found.dedup();
+    found.truncate(MAX_MISSES);
+    found
+}
+
+/// Whether a line has `${kind:name}` with a space too many, or without its closing brace.
+fn has_malformed_placeholder(line: &str, kind: &str) -> bool {
+    line.match_indices("${").filter_map(|(at, _)| line.split_at_checked(at + 1)).any(|(before, body)| {
+        let after_kind = body.strip_prefix('{').and_then(|inner| inner.trim_start().strip_prefix(kind));
+        let name = after_kind.and_then(|rest| rest.trim_start().strip_prefix(':'));
+        let has_name = name.is_some_and(|name| name.trim_start().starts_with(char::is_alphabetic));
+        has_name && !before.ends_with("$$") && split_placeholder(body.as_bytes()).is_none()
+    })
+}
+
+/// The lines on which a Jinja template has `${kind:name}` outside of its tags, comments and raw blocks.
+fn placeholders_in_jinja(text: &str, kind: &str) -> Vec<usize> {
+    let mut lines = Vec::new();
+    let mut lines_before = 0;
+    let mut is_raw = false;
+    let mut rest = text;
+
+    while !rest.is_empty() {
+        let (plain, tag, after) = split_at_jinja_tag(rest).unwrap_or((rest, "", ""));
+        if !is_raw && let Ok(template) = Template::parse(plain.as_bytes(), false) {
+            let of_kind = template.placeholders().filter(|found| found.kind == kind);
+            lines.extend(of_kind.map(|found| lines_before + found.line));
+        }
+
+        match tag.strip_prefix("{%").map(|tag| tag.trim_matches(['-', '+']).trim()) {
+            Some("raw") => is_raw = true,
+            Some("endraw") => is_raw = false,
+            _ => {}
+        }
+        lines_before += plain.matches('\n').count() + tag.matches('\n').count();
+        rest = after;
+    }
+    lines
+}
+
+/// The text before the first tag or comment, that tag without its closing delimiter, and the text after it.
+fn split_at_jinja_tag(text: &str) -> Option<(&str, &str, &str)> {
+    let (at, closing) = text.match_indices('{').find_map(|(at, _)| match text.as_bytes().get(at + 1)? {
+        b'{' => Some((at, "}}")),
+        b'%' => Some((at, "%}")),
+        b'#' => Some((at, "#}")),
+        _ => None,
+    })?;
+
+    let (plain, rest) = text.split_at_checked(at)?;
+    let (tag, after) = rest.split_once(closing).unwrap_or((rest, ""));
+    Some((plain, tag, after))
+}
 
 /// Returns the warnings for a template, whose source is `bytes`. Each begins with its line.
 pub(crate) fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<String> {
-    let (encoding, text) = Encoding::decode(bytes);
+    let (_, text) = Encoding::decode(bytes);
+    let broken = broken_placeholders(bytes, is_jinja);
     let mut found = Vec::new();
-
-    let is_only_text = template.parts.iter().all(|part| matches!(part, TemplatePart::Text(_)));
-    if matches!(encoding, Encoding::Utf16 { .. }) && is_only_text && text.contains("${") {
-        found.push((
-            1,
-            "placeholders are not recognized in a UTF-16 template: save the template as UTF-8".to_owned(),
-        ));
-    }
 
     if !is_jinja {
         for placeholder in template.placeholders() {
@@ -41,6 +120,10 @@ pub(crate) fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> 
     }
 
     for (number, line) in (1..).zip(text.lines()) {
+        if broken.iter().any(|(broken_line, _)| *broken_line == number) {
+            continue;
+        }
+
         let lower = line.to_ascii_lowercase();
         for kind in Kind::ALL.map(Kind::name) {
             let mut places = lower.match_indices(kind).filter_map(|(at, _)| line.split_at_checked(at));

@@ -25,7 +25,7 @@ use quartermaster_mesh_proto::value::{Json, ValueError};
 
 pub(crate) use self::filter::{FilterError, json_string};
 pub use self::filter::{ValueFilter, chomped};
-pub(crate) use self::misses::near_misses;
+pub(crate) use self::misses::{broken_placeholders, near_misses, utf16_placeholder};
 
 /// Longest placeholder, in bytes. Anything longer is text.
 const MAX_PLACEHOLDER: usize = 4_096;

@@ -304,7 +304,7 @@ impl ConfigDir {
             // Without a broker, these templates can't be fetched. The preview says that they weren't checked.
             Some(reference @ Reference::NatsObject { .. }) if connection.is_none() => {
                 let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
-                let mistakes = module_mistakes(&file.source, None);
+                let mistakes = module_mistakes(&file.source, &file.contents, None);
                 return Ok(ModuleDirectory {
                     reference: Some(reference.clone()),
                     file,
@@ -334,7 +334,7 @@ impl ConfigDir {
 
         let templates = archive::read(&bytes)
             .map_err(|error| MeshError::refused(format!("{MODULES}/{name}: {error}")))?;
-        let mistakes = module_mistakes(&file.source, Some(&templates));
+        let mistakes = module_mistakes(&file.source, &file.contents, Some(&templates));
         desired.templates.insert(digest, templates);
         Ok(ModuleDirectory { file, digest, archive: is_local.then_some(bytes), reference, mistakes })
     }

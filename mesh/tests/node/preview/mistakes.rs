@@ -47,6 +47,8 @@ async fn refuses_mistakes(team: &Team, commands: &[&str]) {
         ("a.j2", "a", "", 3, "its name ends in .j2"),
         ("a", "a\n{{ config.port }}", "", 3, "its line 2 has `{{ config.`"),
         ("a", "{{-secret['pw']}}", "", 3, "its line 1 has `{{ secret.`"),
+        ("a", "a\n${ config:port}", "", 3, "line 2: this placeholder would be written unrendered"),
+        ("a", "${secret:pw}", r#""engine": "jinja","#, 3, "in Jinja, write `{{ secret.NAME }}`"),
         ("a", "a", r#""mode": "rw","#, 4, "files[0].mode: must be three octal digits"),
         ("a", "${secret:pw}", r#""mode": "0644","#, 2, "allows other users to read it"),
         ("a", "a", r#""mode": "0644" "#, 4, "expected `,`"),
@@ -56,6 +58,13 @@ async fn refuses_mistakes(team: &Team, commands: &[&str]) {
             refused(team, command, &[&format!("modules/web/module.json:{line}: "), says]).await;
         }
         refused(team, "check site/modules/web", &[&format!("module.json: fault: line {line}: "), says]).await;
+    }
+
+    write(team, "a", "", "");
+    let utf16: Vec<_> = "\u{feff}${config:port}".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    team.write("site/modules/web/templates/a", utf16);
+    for command in commands.iter().chain(&["check site/modules/web"]) {
+        refused(team, command, &["line 1: placeholders in a UTF-16 template"]).await;
     }
 
     write(team, "a", "{{ pw | default('none') }}", r#""engine": "jinja","#);
