@@ -301,6 +301,38 @@ fn kept_original_and_staged_deletion_continue() {
 }
 
 #[test]
+fn default_rollout_edit_and_previous_secret_are_kept() {
+    let mut team = Team::open("next", "defaults");
+    let fields = ["id", "state", "default_policy", "max_parallel", "machines", "unchecked"];
+    team.assert_as_seen("rollout status app", &fields);
+
+    // An edit is saved under the path that the file had when the sample was made.
+    let path = "/tmp/qm-sample/defaults/machines/web1/root/etc/motd";
+    let edit = team.output(&format!("engine overwritten {path} --state-dir machines/web1/engine"));
+    assert_eq!(edit, b"edited\n");
+
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+    team.boot("web1");
+    team.assert_as_seen("vault list", &["name", "version"]);
+    eventually_blocking("status reports the rollback", || {
+        let status = team.command("status --json").output().unwrap().stdout;
+        serde_json::from_slice::<Value>(&status)
+            .is_ok_and(|status| status["rolled_back_secrets"] == json!(["own/key/key"]))
+    });
+
+    // The first undo accepts the rollback.
+    team.output("vault undo own/key/key --now");
+    assert_eq!(team.file("web1", "key"), "test-second");
+    team.output("vault undo own/key/key --now");
+    eventually_blocking("the previous value returns", || team.file("web1", "key") == "test-first");
+
+    team.output("unassign web1 motd");
+    eventually_blocking("the declared file is deleted", || team.file("web1", "motd").is_empty());
+    assert_eq!(team.file("web1", "left"), "second");
+}
+
+#[test]
 fn staged_secrets_of_0_4_continue_slow() {
     check_staged_secrets(FIFTH);
 }

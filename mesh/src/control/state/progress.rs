@@ -276,6 +276,21 @@ mod tests {
     }
 
     #[test]
+    fn stored_rollout_keeps_earlier_failures_and_first_assignments() {
+        let sample = quartermaster_test_support::samples::unpack("next", "defaults");
+        let read = |path: &str| std::fs::read(sample.path().join("defaults/serve/state").join(path)).unwrap();
+
+        let progress: Progress =
+            crate::broker::entries::unpack(&read("progress/a172cedcae47474b"), "").unwrap();
+        let excuses = progress.machines.values().map(|one| (one.was_failing, one.had_unwritten_files));
+        assert_eq!(excuses.collect::<Vec<_>>(), [(true, false), (false, true), (false, false)]);
+
+        let part = read("parts/731b51c759de21e6524101c8607d6b73532457a597091b2b45e536874dfed5b6");
+        let (_, module): (u64, ModuleRevisions) = crate::broker::entries::unpack(&part, "").unwrap();
+        assert!(module.is_newly_assigned("web3") && !module.is_newly_assigned("web1"));
+    }
+
+    #[test]
     fn unchecked_machine_keeps_its_reason_until_its_next_turn() {
         let sample = r#"{"state":"unchecked","active_units":[],"unchecked":"app.service is not running"}"#;
         let machine: MachineProgress = serde_json::from_str(sample).unwrap();

@@ -266,6 +266,17 @@ mod tests {
     }
 
     #[test]
+    fn format_4_keeps_the_paths_that_stay() {
+        let sample = quartermaster_test_support::samples::unpack("next", "defaults");
+        let directory = sample.path().join("defaults/machines/web1/engine");
+        let arrivals = parse_arrivals(&std::fs::read(directory.join(ASSIGNMENTS_FILE)).unwrap()).unwrap();
+
+        assert_eq!(check_format(&directory), Ok(()));
+        assert!(arrivals["motd"].transition.keeps("/etc/left"));
+        assert!(!arrivals["motd"].transition.keeps("/etc/motd"));
+    }
+
+    #[test]
     fn unreadable_entry_hides_no_others() {
         let text = br#"{"forge":{"revision":7,"value":"{}"},"hub":{"revision":8,"sealed":"x"}}"#;
         let forge = SavedAssignment { revision: 7, value: "{}".to_owned() };
