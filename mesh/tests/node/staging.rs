@@ -126,6 +126,17 @@ async fn action_is_staged_without_a_policy() {
     mesh.have(["urgent"; 3]).await;
 }
 
+/// The manual recommends this before a module is removed, which is not staged.
+#[tokio::test]
+async fn removal_of_all_files_is_staged() {
+    let mesh = ThreeMachines::new().await;
+    mesh.0.sh("for file in web?/root/etc/app; do echo bad > $file; done");
+    mesh.establish(json!({}), "first").await;
+
+    mesh.0.write("site/modules/app/module.json", r#"{"files": []}"#);
+    mesh.is_contained("apply site --restore --wait", "first").await;
+}
+
 #[tokio::test]
 async fn secret_is_staged_without_a_policy() {
     let mesh = ThreeMachines::new().await;
