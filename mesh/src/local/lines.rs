@@ -1,9 +1,6 @@
 //! Reads lines that may contain secrets, with a length limit.
 
-use tokio::io::{AsyncRead, AsyncReadExt as _};
-
-/// Size of a read. Each connection keeps such a buffer, and most lines are short.
-const CHUNK_BYTES: usize = 8 * 1024;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LineError {
@@ -15,64 +12,43 @@ pub(crate) enum LineError {
 }
 
 /// Reads lines. The buffer of a line leaves with it, so that the allocator wipes it when the caller is done.
+/// A codec of `tokio-util` would instead keep whole lines in the buffer of the connection.
 pub(crate) struct LineReader<R> {
-    from: R,
+    from: BufReader<R>,
     limit: usize,
-    chunk: Vec<u8>,
-    /// A range of `chunk`.
-    unread: std::ops::Range<usize>,
     /// The start of the next line.
     line: Vec<u8>,
 }
 
 impl<R: AsyncRead + Unpin> LineReader<R> {
     pub(crate) fn new(from: R, limit: usize) -> Self {
-        Self::with_chunks(from, limit, CHUNK_BYTES)
-    }
-
-    fn with_chunks(from: R, limit: usize, chunk: usize) -> Self {
-        Self { from, limit, chunk: vec![0; chunk], unread: 0..0, line: Vec::new() }
+        Self { from: BufReader::new(from), limit, line: Vec::new() }
     }
 
     /// Returns the next line without its line feed, or `None` at the end of the stream. An incomplete last
     /// line is dropped. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
-        loop {
-            if self.unread.is_empty() {
-                let read = self.from.read(&mut self.chunk).await?;
-                if read == 0 {
-                    return Ok(None);
-                }
-                self.unread = 0..read;
-            }
+        let room = (self.limit + "\n".len()).saturating_sub(self.line.len());
+        (&mut self.from).take(room as u64).read_until(b'\n', &mut self.line).await?;
 
-            let part = self.chunk.get(self.unread.clone()).unwrap_or_default();
-            let end = part.iter().position(|byte| *byte == b'\n');
-            let taken = part.get(..end.unwrap_or(part.len())).unwrap_or_default();
-            let length = self.line.len() + taken.len();
-            if length > self.limit {
-                return Err(LineError::TooLong { limit: self.limit });
-            }
-
-            self.line.extend_from_slice(taken);
-            self.unread.start += taken.len();
-
-            if end.is_some() {
-                // Skip the line feed.
-                self.unread.start += 1;
-                return Ok(Some(std::mem::take(&mut self.line)));
-            }
+        if self.line.pop_if(|last| *last == b'\n').is_some() {
+            return Ok(Some(std::mem::take(&mut self.line)));
         }
+        if self.line.len() > self.limit { Err(LineError::TooLong { limit: self.limit }) } else { Ok(None) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
 
     async fn lines(text: &str, limit: usize) -> (Vec<String>, bool) {
         // Small chunks, so that lines span several reads.
-        let mut lines = LineReader::with_chunks(text.as_bytes(), limit, 3);
+        let mut lines =
+            LineReader { from: BufReader::with_capacity(3, text.as_bytes()), limit, line: Vec::new() };
         let mut found = Vec::new();
         loop {
             match lines.next().await {
@@ -95,5 +71,20 @@ mod tests {
     async fn a_line_over_the_limit_ends_it() {
         assert_eq!(lines("12345\n123456\n1\n", 5).await, (vec!["12345".to_owned()], false));
         assert_eq!(lines(&"1".repeat(50), 5).await, (Vec::new(), false));
+    }
+
+    #[tokio::test]
+    async fn cancelled_read_keeps_its_bytes_and_the_limit() {
+        let (mut write, read) = tokio::io::duplex(64);
+        let mut lines = LineReader::new(read, 5);
+
+        write.write_all(b"123").await.unwrap();
+        assert!(lines.next().now_or_never().is_none());
+        write.write_all(b"45\n123").await.unwrap();
+        assert_eq!(lines.next().await.unwrap().unwrap(), b"12345");
+
+        assert!(lines.next().now_or_never().is_none());
+        write.write_all(b"456\n").await.unwrap();
+        assert!(matches!(lines.next().await, Err(LineError::TooLong { limit: 5 })));
     }
 }
