@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use quartermaster_kit::json;
-use quartermaster_kit::json::{JsonError, Limits, Object, to_secret_bytes, type_name};
+use quartermaster_kit::json::{JsonError, Limits, to_secret_bytes, type_name};
 use quartermaster_kit::text::escape_bounded;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -76,7 +76,12 @@ pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'st
 /// Maximum length of a field's name in errors, in characters.
 pub(super) const MAX_MEMBER: usize = 60;
 
-/// The fields of an object that have not been read yet. `null` counts as missing.
+/// The fields of an object that have not been read yet. `null` counts as missing, and the last of
+/// repeated fields counts.
+///
+/// Derive `Deserialize` instead where the JSON has the shape of the type. This is for JSON in which one field
+/// decides which others apply, or which others write, such as a plan. Deriving that takes a second type for each
+/// object, refuses repeated fields, and reports a missing field at the place of its object.
 #[derive(Debug)]
 pub(super) struct Fields<'a> {
     place: String,
@@ -93,14 +98,7 @@ impl<'a> Fields<'a> {
 
     /// Reads an object inside a document that was already checked against limits.
     pub(super) fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
-        if type_name(value.get()) != "object" {
-            return Err(FieldError::new(place, wrong_type(value.get(), "an object")));
-        }
-
-        match serde_json::from_str::<Object<_>>(value.get()) {
-            Ok(Object(members)) => Ok(Self { place, members }),
-            Err(error) => Err(FieldError::json(&place, &JsonError::invalid(&error))),
-        }
+        Ok(Self { members: decode_at(&place, value, "an object")?, place })
     }
 
     pub(super) fn place_of(&self, member: &str) -> String {
@@ -121,15 +119,12 @@ impl<'a> Fields<'a> {
         self.members.remove(member).filter(|value| type_name(value.get()) != "null")
     }
 
-    pub(super) fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
-        let Some(value) = self.take(member) else { return Ok(None) };
-        if type_name(value.get()) != "string" {
-            return Err(self.field_error(member, wrong_type(value.get(), "a string")));
-        }
+    fn take_as<T: Deserialize<'a>>(&mut self, member: &str, expected: &str) -> Result<Option<T>, FieldError> {
+        self.take(member).map(|value| decode_at(&self.place_of(member), value, expected)).transpose()
+    }
 
-        serde_json::from_str(value.get())
-            .map(Some)
-            .map_err(|_| self.field_error(member, "is not a valid string"))
+    pub(super) fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
+        self.take_as(member, "a string")
     }
 
     pub(super) fn required_text(&mut self, member: &str) -> Result<String, FieldError> {
@@ -141,10 +136,7 @@ impl<'a> Fields<'a> {
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
     ) -> Result<Option<String>, FieldError> {
-        let Some(text) = self.text(member)? else { return Ok(None) };
-
-        is_good(&text).map_err(|what| self.field_error(member, what))?;
-        Ok(Some(text))
+        self.parsed_text(member, |text| is_good(text).map(|()| text.to_owned()))
     }
 
     pub(super) fn parsed_text<T>(
@@ -167,20 +159,13 @@ impl<'a> Fields<'a> {
 
     /// A boolean; false if missing.
     pub(super) fn flag(&mut self, member: &str) -> Result<bool, FieldError> {
-        match self.take(member).map(RawValue::get) {
-            None | Some("false") => Ok(false),
-            Some("true") => Ok(true),
-            Some(other) => Err(self.field_error(member, wrong_type(other, "a boolean"))),
-        }
+        Ok(self.take_as(member, "a boolean")?.unwrap_or_default())
     }
 
     /// An integer from 0 to 2^64-1.
     pub(super) fn integer(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
-        let Some(value) = self.take(member) else { return Ok(None) };
-        match value.get().parse() {
-            Ok(count) if type_name(value.get()) == "number" => Ok(Some(count)),
-            _ => Err(self.field_error(member, "is not a non-negative integer")),
-        }
+        let parsed = self.take(member).map(|value| value.get().parse()).transpose();
+        parsed.map_err(|_| self.field_error(member, "is not a non-negative integer"))
     }
 
     pub(crate) fn required_integer(&mut self, member: &str) -> Result<u64, FieldError> {
@@ -189,24 +174,15 @@ impl<'a> Fields<'a> {
 
     /// The items of a list with their places; empty if missing.
     pub(super) fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
-        let Some(value) = self.take(member) else { return Ok(Vec::new()) };
+        let items: Vec<&RawValue> = self.take_as(member, "a list")?.unwrap_or_default();
         let place = self.place_of(member);
-        if type_name(value.get()) != "list" {
-            return Err(FieldError::new(place, wrong_type(value.get(), "a list")));
-        }
-
-        let items = serde_json::from_str::<Vec<&RawValue>>(value.get());
-        let items = items.map_err(|error| FieldError::json(&place, &JsonError::invalid(&error)))?;
         Ok(items.into_iter().enumerate().map(|(at, item)| (format!("{place}[{at}]"), item)).collect())
     }
 
     /// A list of strings with their places; empty if missing.
     pub(super) fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
-        let text = |(place, item): (String, &RawValue)| match serde_json::from_str(item.get()) {
-            Ok(text) => Ok((place, text)),
-            Err(_) => Err(FieldError::new(place, wrong_type(item.get(), "a string"))),
-        };
-        self.list(member)?.into_iter().map(text).collect()
+        let items = self.list(member)?.into_iter();
+        items.map(|(place, item)| decode_at(&place, item, "a string").map(|text| (place, text))).collect()
     }
 
     /// An object; `None` if missing.
@@ -225,11 +201,22 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Says which type the JSON text `found` has instead of the expected one.
-fn wrong_type(found: &str, expected: &str) -> String {
-    match type_name(found) {
-        "null" => format!("is null, not {expected}"),
-        "object" => format!("is an object, not {expected}"),
-        other => format!("is a {other}, not {expected}"),
-    }
+/// Decodes a value whose type is named by `expected`, such as `a string`. serde's own error would quote the value.
+fn decode_at<'a, T: Deserialize<'a>>(
+    place: &str,
+    value: &'a RawValue,
+    expected: &str,
+) -> Result<T, FieldError> {
+    serde_json::from_str(value.get()).map_err(|error| {
+        let what = match type_name(value.get()) {
+            // The only mistake that a raw string or name can still have.
+            _ if error.is_syntax() && value.get().starts_with(['"', '{']) => {
+                "contains half of a Unicode surrogate pair".to_owned()
+            }
+            "null" => format!("is null, not {expected}"),
+            "object" => format!("is an object, not {expected}"),
+            other => format!("is a {other}, not {expected}"),
+        };
+        FieldError::new(place, what)
+    })
 }

@@ -129,6 +129,31 @@ fn a_fault_has_its_place() {
 }
 
 #[test]
+fn wrong_types_are_named_without_their_value() {
+    let (filters, provides) = (r#""filters":true"#, r#""provides":["forge-read"]"#);
+    check_fault(
+        filters,
+        r#""filters":"hunter2""#,
+        "provisioning.files[3].filters: is a string, not a boolean",
+    );
+    check_fault(filters, r#""filters":1e999"#, "provisioning.files[3].filters: is a number, not a boolean");
+    check_fault(filters, r#""managed":["toml"]"#, "provisioning.files[3].managed: is a list, not an object");
+    check_fault(provides, r#""provides":"hunter2""#, "provisioning.provides: is a string, not a list");
+    check_fault(provides, r#""provides":[null]"#, "provisioning.provides[0]: is null, not a string");
+
+    let half = "contains half of a Unicode surrogate pair";
+    check_fault(provides, r#""provides":["\ud800"]"#, &format!("provisioning.provides[0]: {half}"));
+    check_fault(filters, r#""managed":{"\ud800":1}"#, &format!("provisioning.files[3].managed: {half}"));
+}
+
+#[test]
+fn null_is_missing_and_the_last_of_repeated_fields_counts() {
+    let with = |fields: &str| read(&SHOWN.replace(r#""filters":true"#, fields));
+    assert_eq!(with(r#""filters":false,"filters":true"#), read(SHOWN));
+    assert_eq!(with(r#""filters":null,"owner":null,"on-change":null"#), with(r#""filters":false"#));
+}
+
+#[test]
 fn templates_need_a_known_digest_and_reference() {
     let digest = "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
     let place = "provisioning.templates";
