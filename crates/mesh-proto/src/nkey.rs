@@ -73,7 +73,8 @@ impl FromStr for PublicNkey {
     }
 }
 
-/// CRC-16/XMODEM, as used in NATS keys.
+/// CRC-16/XMODEM, as used in NATS keys. The package `nkeys` can't encode a public key from its bytes, and keeps
+/// its checksum private.
 fn crc16(bytes: &[u8]) -> u16 {
     const POLYNOMIAL: u16 = 0x1021;
 

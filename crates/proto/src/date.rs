@@ -1,5 +1,8 @@
 //! Formats the dates in this package's events and error messages, such as the expiry of a token. Formatting
 //! never panics, whatever number a server has sent.
+//!
+//! `utc` in `quartermaster-common` converts seconds in the same way. The two packages only share the kit, which
+//! must not bring `jiff` into every provider.
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};

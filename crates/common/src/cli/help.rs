@@ -50,7 +50,8 @@ pub(super) fn with_examples(command: Command, name: &str, mut examples: Vec<&str
     command.after_help(format!("Examples:\n{}{notes}", examples.join("\n")))
 }
 
-/// Indents a command line, and continues it on further lines if it is long.
+/// Indents a command line, and continues it on further lines if it is long. `fold` would take away the
+/// indentation of a long word, and could put a backslash beyond `width`, where clap wraps it.
 fn wrap_example(line: &str, width: usize) -> String {
     let mut text = " ".to_owned();
     let mut column = text.len();

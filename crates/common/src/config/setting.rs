@@ -65,6 +65,8 @@ impl KeyDefinition {
     }
 }
 
+/// Quotes as little as possible, and never with escapes, because people read and copy these defaults. That only
+/// suits our own texts: `flow_style` in `src/site` writes any value.
 fn yaml_text(value: &Json) -> String {
     match value {
         Json::String(text) => {

@@ -1,7 +1,8 @@
 //! Decodes and validates the schemas of providers.
 //!
 //! The format comes from Orchard; members that begin with `x_` are our extensions. Reading continues after a
-//! fault, so that up to `MAX_FAULTS` are reported at once, but a single one makes the schema invalid.
+//! fault, so that up to `MAX_FAULTS` are reported at once, but a single one makes the schema invalid. A
+//! derived reader would stop at the first.
 
 use std::time::Duration;
 

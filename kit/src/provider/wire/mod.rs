@@ -2,6 +2,9 @@
 //!
 //! Names that begin with `x_` or `x/` are our extensions. The others are defined by Orchard. Size and nesting
 //! are checked before a frame is built, and before a line is parsed.
+//!
+//! Messages are taken from a [`Value`] instead of being derived. A line must become one anyway, which keeps all
+//! digits and only warns about repeated names, and the type of a result is only known once its call is found.
 
 pub(super) mod error;
 pub(super) mod reply;
