@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::error::RecvError;
 
-use super::instance::{Connected, LinkInstance};
+use super::incarnation::{Connected, LinkInstance};
 use super::{LinkHandle, ServerAddress};
 use crate::vault::PresentedCertificate;
 

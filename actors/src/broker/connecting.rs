@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::JetStreamHealth;
 use super::condition::{LinkCondition, Refusal};
-use super::instance::{Connected, LinkInstance};
+use super::incarnation::{Connected, LinkInstance};
 use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
 use super::settings::{ConnectFailure, EventSubscription, Inbox, MAX_EVENT_BYTES};

@@ -15,7 +15,7 @@ use quartermaster_proto::choria::{Identity, discovery, envelope, subject};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::instance::LinkInstance;
+use super::incarnation::LinkInstance;
 use super::{Discovered, IdentitySink, LinkError, LinkSettings};
 use crate::broker::transport::printable;
 use crate::model::LinkEvent;

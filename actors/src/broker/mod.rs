@@ -7,7 +7,7 @@
 //! `LinkShared`. In this module, an *instance* is one run of that actor, from its start to its restart, and not an
 //! instance of the daemon.
 //!
-//! `connecting.rs` keeps the connection up, `instance.rs` sends requests and handles what arrives, and `pending.rs`
+//! `connecting.rs` keeps the connection up, `incarnation.rs` sends requests and handles what arrives, and `pending.rs`
 //! matches replies to requests.
 
 mod addressee;
@@ -18,7 +18,7 @@ mod condition;
 mod connecting;
 mod discovery;
 mod governor;
-mod instance;
+mod incarnation;
 mod isolation;
 mod messages;
 mod nats;
@@ -86,7 +86,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
-use self::instance::LinkInstance;
+use self::incarnation::LinkInstance;
 use self::isolation::JetStreamHealth;
 use crate::model::LinkEvent;
 use crate::model::skew_table::ClockSkews;

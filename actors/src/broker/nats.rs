@@ -27,7 +27,7 @@ use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
 
 use super::condition::Refusal;
-use super::instance::ECHO;
+use super::incarnation::ECHO;
 use super::servers::ServerAddress;
 use crate::broker::transport::{
     Attempt, Broker, BrokerCredentials, ConnectFault, Headers, PublishFault, RawMessage, Session,

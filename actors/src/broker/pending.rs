@@ -1,4 +1,4 @@
-//! The table of open requests, with which `instance.rs` matches replies to calls. It does no I/O, and the current
+//! The table of open requests, with which `incarnation.rs` matches replies to calls. It does no I/O, and the current
 //! time is a parameter.
 //!
 //! A reply is accepted if its hash is valid and its request id, sender and agent match the request. An invalid

@@ -15,7 +15,7 @@ use quartermaster_proto::choria::{Identity, discovery, subject};
 use tokio::time::{Instant, sleep};
 
 use super::discovery::{MAX_REPLIES, RejectedReply, verify_discovery_reply};
-use super::instance::LinkInstance;
+use super::incarnation::LinkInstance;
 use super::{LinkError, LinkHandle};
 
 /// A scan is cut off if replies still arrive after this time.

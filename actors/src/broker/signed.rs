@@ -1,4 +1,4 @@
-//! Lets identical requests to different servers share one signature. `instance.rs` encodes every request through
+//! Lets identical requests to different servers share one signature. `incarnation.rs` encodes every request through
 //! [`SharedRequests`].
 //!
 //! Choria's protocol 1 signs with RSA, which costs more CPU time than the rest of a call. The signed body doesn't
