@@ -4,13 +4,13 @@
 
 mod connection;
 mod engine;
+mod https;
 mod kv_client;
 mod kv_released;
 mod memory;
 mod mesh;
+mod programs;
 mod support;
-mod t16_https;
-mod t45_programs;
 mod turns;
 mod units;
 mod upgrades;

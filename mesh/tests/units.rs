@@ -12,8 +12,8 @@ use quartermaster_test_support::files::write_script;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::programs::{UNITS, beside_systemd, systemctl};
 use crate::support::engine::{Engine, eventually_blocking};
-use crate::t45_programs::{UNITS, beside_systemd, systemctl};
 
 const SLEEP: &str = "ExecStart=/bin/sleep 1000";
 /// Exits at once if the module's file is bad.

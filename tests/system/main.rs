@@ -3,6 +3,7 @@
 //! nats-server is found or downloaded by `tools/get-nats-server`.
 #![cfg(test)]
 
+mod broker;
 mod control;
 mod daemon;
 mod health;
@@ -10,7 +11,6 @@ mod helper;
 mod hostile;
 mod journal;
 mod lab;
-mod link;
 mod secrets;
 mod steps;
 mod support;
@@ -23,9 +23,9 @@ mod slow {
     pub mod admission;
     pub mod cluster;
     pub mod faults;
+    pub mod fleet;
     pub mod rescue;
-    pub mod rollout;
     pub mod runbooks;
 }
 
-use slow::{admission, cluster, faults, rollout};
+use slow::{admission, cluster, faults, fleet};

@@ -9,7 +9,7 @@ use super::single::{is_pending, secret_of, showing};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::control::site::client;
-use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::fleet::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
 

@@ -10,7 +10,7 @@ use super::cluster::bucket;
 use super::single::{TOKEN, command, host, is_pending, secret_of, serve, showing, start};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
-use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::fleet::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually_within;
 use crate::support::site::{Process, Site};
 

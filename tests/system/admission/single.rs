@@ -7,7 +7,7 @@ use quartermaster_test_support::files::{write_private, write_program};
 use serde_json::{Value, json};
 
 use crate::control::site::{Ran, operation};
-use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::fleet::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::site::{Process, Site};
 use crate::support::{eventually, eventually_within};
 

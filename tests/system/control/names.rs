@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::site::Ran;
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
-use crate::rollout::canary::FLEET_LOGIN;
+use crate::fleet::canary::FLEET_LOGIN;
 use crate::support::eventually;
 use crate::support::site::Site;
 

@@ -158,7 +158,7 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
     const SERVING: &str = "storefront-application-eu-central-1.example.net";
 
     let site = Site::new();
-    site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::rollout::canary::FLEET_LOGIN));
+    site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::fleet::canary::FLEET_LOGIN));
     site.yaml(&format!("state_dir: {}", site.path("state").display()));
     site.helper_also("case $identity in pay*) echo no record in the asset database >&2; exit 3;; esac");
     let mut process = start(&site).await;

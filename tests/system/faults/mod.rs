@@ -5,7 +5,7 @@ mod child;
 mod clock;
 mod cluster;
 mod everything;
+mod final_checks;
 mod helpers;
 pub mod record;
 pub mod stage;
-mod verdict;

@@ -3,7 +3,7 @@
 use time::{Duration, OffsetDateTime};
 
 use super::{on_the_web, run, start};
-use crate::rollout::canary::FLEET_LOGIN;
+use crate::fleet::canary::FLEET_LOGIN;
 use crate::support::BrokerOptions;
 use crate::support::site::Site;
 

@@ -9,7 +9,7 @@ use quartermaster_test_support::terminal::on_terminal;
 
 use super::{everywhere, on_the_web, run, start};
 use crate::control::site::BINARY;
-use crate::rollout::canary::FLEET_LOGIN;
+use crate::fleet::canary::FLEET_LOGIN;
 use crate::support::site::Site;
 use crate::support::{BrokerOptions, eventually};
 

@@ -2,7 +2,7 @@
 
 pub mod canary;
 mod cluster;
+mod cluster_view;
 mod facts;
 mod networks;
 mod upgrade;
-mod whole;

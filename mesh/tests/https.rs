@@ -28,7 +28,7 @@ async fn process_that_fetches() {
 /// The result of a child process with these root certificates.
 fn fetched(address: &str, roots: &str) -> String {
     let ran = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "t16_https::process_that_fetches", "--ignored", "--nocapture"])
+        .args(["--exact", "https::process_that_fetches", "--ignored", "--nocapture"])
         .env(FETCH, address)
         .env("SSL_CERT_FILE", fixture(roots))
         .env_remove("SSL_CERT_DIR")
