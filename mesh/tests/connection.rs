@@ -165,7 +165,7 @@ async fn snapshot_begins_again_if_its_rest_is_purged() {
 }
 
 #[tokio::test]
-async fn t16_an_archive_in_the_object_store_is_read_within_the_rights_of_a_client() {
+async fn client_may_read_archive_from_object_store() {
     let broker = MeshBroker::start(&[node("web1"), Account::Controller]);
     let controller = broker.connect(&Account::Controller).await;
     let client = broker.connect(&node("web1")).await;
@@ -230,7 +230,7 @@ fn shown(answer: &VaultReply) -> String {
 }
 
 #[tokio::test]
-async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_bus() {
+async fn secret_request_names_its_sender_and_reply_is_encrypted() {
     let broker = MeshBroker::start(&[node("web1"), Account::Vault, Account::Controller]);
     let vault = broker.connect(&Account::Vault).await;
     let mut asked = vault.client().subscribe("mesh-vault.get.>").await.unwrap();

@@ -96,7 +96,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn t46_only_what_the_declaration_names_is_written() {
+fn only_declared_files_are_written() {
     let mut engine = Engine::new();
     let plan = engine.declare("forge", &engine.file("a", OWNED));
     let other = engine.declare("other", &engine.file("b", OWNED));
@@ -119,7 +119,7 @@ fn t46_only_what_the_declaration_names_is_written() {
 }
 
 #[test]
-fn t46_a_line_that_is_too_long_and_one_that_is_none_are_answered() {
+fn overlong_and_invalid_requests_are_answered() {
     let mut engine = Engine::new();
     engine.start();
     let answer = |stream: UnixStream| {
@@ -148,7 +148,7 @@ fn t46_a_line_that_is_too_long_and_one_that_is_none_are_answered() {
 }
 
 #[test]
-fn t46_another_account_is_closed_without_being_read() {
+fn other_user_is_disconnected_unread() {
     let mut engine = Engine::new();
     engine.client = Some(rustix::process::geteuid().as_raw() + 1);
     let plan = engine.declare("forge", &engine.file("a", OWNED));
@@ -163,7 +163,7 @@ fn t46_another_account_is_closed_without_being_read() {
 }
 
 #[test]
-fn t47_links_and_what_is_no_file_are_refused_and_a_hard_link_loses_its_name() {
+fn symlinks_and_special_files_are_refused_and_hard_links_replaced() {
     let mut engine = Engine::new();
     let outside = engine.at("outside");
     fs::create_dir(&outside).unwrap();
@@ -196,7 +196,7 @@ fn t47_links_and_what_is_no_file_are_refused_and_a_hard_link_loses_its_name() {
 }
 
 #[test]
-fn t47_a_folder_that_is_swapped_for_a_link_again_and_again_leads_nowhere_else() {
+fn directory_swapped_for_symlink_redirects_no_write() {
     let mut engine = Engine::new();
     let (folder, aside, outside) = (engine.at("root/f"), engine.at("root/aside"), engine.at("outside"));
     fs::create_dir(&folder).unwrap();

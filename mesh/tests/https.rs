@@ -57,7 +57,7 @@ fn site(is_tls: bool, elsewhere: String) -> Web {
 }
 
 #[test]
-fn t16_an_archive_is_fetched_over_https_alone_and_from_whom_the_system_believes() {
+fn archive_needs_https_with_trusted_certificate() {
     let plain = site(false, String::new());
     let web = site(true, format!("http://localhost:{}/a", plain.address.port()));
     let at = |path: &str| format!("https://localhost:{}{path}", web.address.port());
@@ -80,7 +80,7 @@ fn t16_an_archive_is_fetched_over_https_alone_and_from_whom_the_system_believes(
 }
 
 #[test]
-fn t16_an_address_without_tls_or_with_a_credential_is_no_reference() {
+fn archive_url_without_tls_or_with_credentials_is_invalid() {
     assert!("https://templates.example/a.tar".parse::<Reference>().is_ok());
     for bad in [
         "http://templates.example/a.tar",

@@ -23,7 +23,7 @@ use crate::support::engine::{Engine, eventually_blocking};
 pub const UNITS: &str = "QM_TEST_UNITS";
 
 #[test]
-fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_engine() {
+fn pending_notification_survives_engine_kill() {
     let mut engine = Engine::new();
     let (command, log, go) = (engine.at("commands/tell"), engine.at("log"), engine.at("go"));
     // The command runs, but doesn't end before the test allows it.
@@ -52,7 +52,7 @@ fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_eng
 }
 
 #[test]
-fn t45_two_files_of_one_program_tell_it_once_and_a_failure_is_tried_again() {
+fn program_is_notified_once_and_failure_is_retried() {
     let mut engine = Engine::new();
     let (command, log, ok) = (engine.at("commands/tell"), engine.at("log"), engine.at("ok"));
     write_script(&command, &format!("echo told >> {}; test -e {}", log.display(), ok.display()));
@@ -144,7 +144,7 @@ impl Drop for Groups {
 }
 
 #[test]
-fn t45_units_of_a_real_service_manager_are_told() {
+fn systemd_units_are_notified() {
     if let Some(dir) = env::var_os(UNITS) {
         return tell_units(dir.as_ref());
     }

@@ -29,7 +29,7 @@ use crate::support::{
 
 /// A change that couldn't be published is published after a restart.
 #[actix::test]
-async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
+async fn unannounced_change_is_announced_after_restart() {
     let site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
@@ -47,7 +47,7 @@ async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
 
 /// Replies are only sent to inboxes. Other reply subjects are recorded in the audit log.
 #[actix::test]
-async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
+async fn reply_goes_only_to_an_inbox() {
     let site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
@@ -62,7 +62,7 @@ async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
 }
 
 #[actix::test]
-async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
+async fn unwritable_audit_log_stops_replies() {
     let mut site = VaultSite::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
@@ -107,7 +107,7 @@ async fn idle_vault_renews_its_token() {
 }
 
 #[actix::test]
-async fn t60_a_sealed_key_value_store_is_no_answer_and_never_absent() {
+async fn sealed_store_never_reports_secret_as_absent() {
     let (site, fake) = kept().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;

@@ -14,7 +14,7 @@ fn fetches(site: &Site, place: usize) -> usize {
 
 /// An archive is only fetched if its digest is given and of a known type.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t12_without_a_digest_that_is_known_nothing_is_fetched() {
+async fn archive_without_known_digest_is_not_fetched() {
     let site = Site::running(&["web1"], 1).await;
     let module = |name: &str| site.web1().module(name).file(name, "x");
     site.assign(&module("none").digest(json!(null))).await;
@@ -31,7 +31,7 @@ async fn t12_without_a_digest_that_is_known_nothing_is_fetched() {
 /// An archive with a wrong hash fails and writes nothing. When the right archive appears, it is used without
 /// a new plan.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t13_an_archive_with_another_hash_is_not_used_and_asked_for_again() {
+async fn archive_with_wrong_hash_is_fetched_again() {
     let site = Site::running(&["web1"], 60).await;
     let module = site.web1().module("forge").file("a", "right");
     let wrong = archive(&[Entry::file("a.tpl", b"wrong")]);
@@ -47,7 +47,7 @@ async fn t13_an_archive_with_another_hash_is_not_used_and_asked_for_again() {
 
 /// An archive is fetched once and kept over a restart. If it was damaged meanwhile, it is not used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t14_an_archive_is_kept_by_its_digest_and_read_back_with_care() {
+async fn archive_is_cached_by_digest_and_verified() {
     let mut site = Site::running(&["web1"], 1).await;
     let module = site.web1().module("forge").file("a", "x");
     let again: Module = site.web1().module("again").file("b", "y");
@@ -80,7 +80,7 @@ async fn t14_an_archive_is_kept_by_its_digest_and_read_back_with_care() {
 
 /// An archive with forbidden entries is rejected completely, and nothing is unpacked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t15_an_archive_that_leads_elsewhere_is_refused() {
+async fn archive_with_escaping_entries_is_refused() {
     let site = Site::running(&["web1"], 1).await;
     let good = || Entry::file("t15.tpl", b"x");
     let cases = [
@@ -106,7 +106,7 @@ async fn t15_an_archive_that_leads_elsewhere_is_refused() {
 
 /// An archive that unpacks to a huge size doesn't fill the client's memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t15_a_bomb_is_refused_without_being_unpacked_whole() {
+async fn archive_bomb_is_refused_early() {
     let site = Site::running(&["web1"], 1).await;
     let bomb = gzip_of_zeros(1 << 30);
     assert!(bomb.len() < 8 * 1024 * 1024, "{}", bomb.len());
@@ -121,7 +121,7 @@ async fn t15_a_bomb_is_refused_without_being_unpacked_whole() {
 
 /// Archives from the object store and from a file work the same. Plain HTTP is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t16_an_archive_comes_from_the_store_or_a_file_and_never_over_plain_http() {
+async fn archive_comes_from_store_or_file_but_not_http() {
     let site = Site::running(&["web1"], 1).await;
     let object = site.web1().module("object").file("object", "from the store");
     site.assign(&object).await;

@@ -45,7 +45,7 @@ impl ToolRunner {
 /// Returns the stored JSON of a declared key of a module assigned to this machine, with or without a plan.
 /// Otherwise returns the reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored() {
+async fn declared_value_is_returned_as_stored() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     for (node, module, name, stored) in [
         ("web1", "forge", "http.port", "9007199254740993"),
@@ -82,7 +82,7 @@ async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored(
 
 /// Everything else is an error with a fixed first word, and the vault is never asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t56_secrets_other_kinds_and_nonsense_are_errors() {
+async fn secret_and_invalid_requests_are_errors() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t56-secret");
     site.assign(&site.web1().module("forge").file("a", "x").item("c", "x")).await;
@@ -111,7 +111,7 @@ async fn t56_secrets_other_kinds_and_nonsense_are_errors() {
 /// The names of changed values are reported at the start and on each change, but never the value, and nothing
 /// about secrets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t57_what_moved_is_said_and_never_the_value() {
+async fn change_is_announced_without_its_value() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t57-secret");
     site.config("web1", "forge", "a", "\"value-of-t57\"").await;

@@ -14,7 +14,7 @@ async fn items(site: &Site) -> Vec<(String, String)> {
 
 /// An item is stored under its escaped key, follows its values, and is removed with its plan.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
+async fn item_follows_its_values_and_plan() {
     let site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "home", "\"/one\"").await;
     let module = site.web1().module("forge").file("a", "${config:missing}");
@@ -39,7 +39,7 @@ async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
 /// An item that uses a secret, consumers or a collection fails its module: no item is stored and no file
 /// written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t30_an_item_holds_no_secret_no_consumers_and_no_collection() {
+async fn item_cannot_use_secrets_consumers_or_collections() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/secret/pw", b"t30-secret");
     for (name, text) in [
@@ -69,7 +69,7 @@ async fn t30_an_item_holds_no_secret_no_consumers_and_no_collection() {
 /// Contributions are sorted by module name. Each begins with a comment in the collection's syntax and ends
 /// with a line feed. The old names refer to the same collections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t31_a_collection_is_filled_in_the_order_of_its_contributors() {
+async fn collection_is_ordered_by_contributor() {
     let site = Site::running(&["web1"], 1).await;
     let all = ["shell:zsh:normal", "environment:posix", "contribution:node-hotkeys:trigger"];
     for (name, text) in [("zeta", "z=1\n"), ("alpha", "a=1"), ("b.eta", "b=1\nb=2\n")] {
@@ -93,7 +93,7 @@ async fn t31_a_collection_is_filled_in_the_order_of_its_contributors() {
 /// A collection without a name fails. An empty one is filled as empty, and updated whenever an item is added
 /// or removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t32_a_collector_follows_what_is_recorded() {
+async fn collector_follows_recorded_items() {
     let site = Site::running(&["web1"], 1).await;
     for (name, text) in [("unnamed", "${collected:c}"), ("old", "${shell:c}")] {
         site.assign(&site.web1().module(name).file(name, text)).await;
@@ -113,7 +113,7 @@ async fn t32_a_collector_follows_what_is_recorded() {
 
 /// A bucket that is missing or not completely read doesn't count as empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t33_c25_a_collection_is_not_empty_before_its_bucket_is_known() {
+async fn collection_waits_for_its_bucket() {
     let mut site = Site::running(&["web1"], 1).await;
     site.assign(&site.web1().module("forge").item("c", "of forge")).await;
     site.assign(&site.web1().module("collector").file("c", "<${collected:c}>").collects("c", "#")).await;

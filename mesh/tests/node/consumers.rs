@@ -36,7 +36,7 @@ fn credentials(machine: &Machine) -> Option<Vec<String>> {
 
 /// Lists all consumers on all machines, ordered by assignment key and then as in the plan.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t34_all_consumers_of_all_machines_are_listed_in_order() {
+async fn consumers_of_all_machines_are_listed_in_order() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     for (name, value) in [
         ("pair/db/postgres/web1/forge/second", "t34-forge-second"),
@@ -70,7 +70,7 @@ async fn t34_all_consumers_of_all_machines_are_listed_in_order() {
 
 /// Consumers whose credential is rejected or missing are left out and reported; all others are listed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t35_who_has_no_credential_is_left_out_and_the_others_are_served() {
+async fn consumer_without_credential_is_left_out() {
     let rules = Some("deny provisioner.web1 pair/db/postgres/web1/refused\n");
     let mut site = Site::start(Options { rules, ..Options::default() }).await;
     site.start_machines().await;
@@ -96,7 +96,7 @@ async fn t35_who_has_no_credential_is_left_out_and_the_others_are_served() {
 
 /// If the vault doesn't answer, the previous list stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t36_a_vault_that_is_away_does_not_empty_a_list() {
+async fn vault_outage_keeps_consumer_list() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("pair/db/postgres/web1/forge", b"t36-secret");
     site.assign(&site.web1().module("forge").requires(entry(None))).await;
@@ -112,7 +112,7 @@ async fn t36_a_vault_that_is_away_does_not_empty_a_list() {
 
 /// New, removed and rotated consumers on another machine update the list, but no other files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t37_a_list_follows_who_binds_and_what_is_rotated() {
+async fn consumer_list_follows_bindings_and_rotations() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     site.assign(&provider(site.web1())).await;
     site.assign(&site.web1().module("other").file("other", "x")).await;
@@ -138,7 +138,7 @@ async fn t37_a_list_follows_who_binds_and_what_is_rotated() {
 /// belongs to something the module doesn't provide is rejected by the catalogue check, and also by the
 /// client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
+async fn consumer_list_needs_private_owned_file_of_provider() {
     let site = Site::running(&["web1"], 1).await;
     let module = |name: &str, more: Value| {
         site.web1().module(name).file_with(name, "${consumers:postgres}", more).requires(entry(None))
@@ -201,7 +201,7 @@ fn mesh(site: &Site, verb: &[&str]) -> (Option<i32>, String) {
 /// Requiring something that an assigned provider doesn't offer is rejected. A provider that isn't assigned
 /// yet is only reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
+async fn missing_provider_is_reported_and_wrong_one_refused() {
     let site = Site::start(Options::default()).await;
     let assign = |name: &str, module: &Module| {
         let (folder, file) = module_folder(&site, name, module);
@@ -233,7 +233,7 @@ async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
 /// A module waits for a provider's values while the bucket, the entry or the key is missing, and is then
 /// filled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
+async fn provided_value_is_awaited_and_rendered() {
     let site = Site::running(&["web1"], 1).await;
     let module = site
         .web1()
@@ -270,7 +270,7 @@ async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
 
 /// A provider's rejection fails the module with the provider's message until the entry changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t40_a_provider_that_refuses_fails_the_module_until_it_binds() {
+async fn refusing_provider_fails_module_until_it_binds() {
     let site = Site::running(&["web1"], 1).await;
     site.connection.make_bucket("db_bound").await;
     let parts = ["web1", "forge", "postgres"];

@@ -12,7 +12,7 @@ use crate::support::{Site, eventually, never};
 /// Misdirected replies and assignments that are unsigned, signed for another key or outdated have no effect
 /// and are logged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t58_a_stolen_account_changes_nothing_on_another_machine() {
+async fn stolen_account_cannot_change_another_machine() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     site.store("own/forge/pw", b"t58-secret");
     site.config("web2", "forge", "a", "\"right\"").await;

@@ -17,7 +17,7 @@ use crate::support::{Site, eventually};
 /// key, a changed copy and an exact copy of a real request. None returns a secret, and the audit log has the
 /// key used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t58_whoever_runs_the_broker_reads_no_secret() {
+async fn broker_operator_cannot_read_secrets() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t58-secret-of-the-vault");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;

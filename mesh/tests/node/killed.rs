@@ -238,7 +238,7 @@ impl Stage {
 
 /// Kills the client while it fetches, requests, writes, reports or removes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t52_c37_c54_a_client_that_is_killed_at_any_point_leaves_nothing_half() {
+async fn killed_client_leaves_no_partial_state() {
     let mut stage = Stage::start("t52").await;
     let rounds = usize::try_from(number("QM_NODE_KILLS", SAMPLE as u64)).unwrap();
     for round in 1..=rounds {
@@ -251,7 +251,7 @@ async fn t52_c37_c54_a_client_that_is_killed_at_any_point_leaves_nothing_half() 
 /// Kills the engine, the vault or the broker. No notification about a changed secret and no pending restart
 /// may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t53_c54_an_engine_a_vault_and_a_broker_that_are_killed_lose_nothing() {
+async fn killed_engine_vault_and_broker_lose_nothing() {
     let mut stage = Stage::start("t53").await;
     let rounds = usize::try_from(number("QM_NODE_KILLS", SAMPLE as u64)).unwrap();
     for round in 1..=rounds {

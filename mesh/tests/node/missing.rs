@@ -27,7 +27,7 @@ fn missing(site: &Site, module: &str) -> Vec<Value> {
 /// Three of five values are missing: the log, the status and the waiting command name all three, and existing
 /// files stay. When all values are set, the same command succeeds immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
+async fn all_missing_values_are_reported_in_time() {
     let mut site = Site::running(&["web1"], 1).await;
     for name in ["a", "b"] {
         site.config("web1", "forge", name, "1").await;
@@ -69,7 +69,7 @@ async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
 /// A failed module ends the wait immediately, a missing client has its own exit code, and a module that
 /// doesn't exist is an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c43_waiting_ends_with_what_can_never_be() {
+async fn permanent_error_ends_waiting() {
     let mut site = Site::running(&["web1"], 1).await;
     site.assign(&site.web1().module("forge").file("a", "${confg:a}")).await;
     // The command must not wait ten hours after the module has failed.
@@ -91,7 +91,7 @@ async fn c43_waiting_ends_with_what_can_never_be() {
 
 /// A missing bucket, subject, permission or entry is reported by name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c43_a_bucket_a_subject_a_permission_and_an_entry_are_told_by_name() {
+async fn missing_bucket_subject_permission_and_entry_are_named() {
     let mut site =
         Site::start(Options { rules: Some("deny provisioner.web1 own/denied/*\n"), ..Options::default() })
             .await;
@@ -142,7 +142,7 @@ async fn c43_a_bucket_a_subject_a_permission_and_an_entry_are_told_by_name() {
 
 /// Names with wrong case or a typo are reported with similar names. An empty value is a value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_a_value() {
+async fn mistyped_name_gets_suggestion_and_empty_value_counts() {
     let site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "title", "\"ours\"").await;
     site.config("web1", "forge", "empty", "\"\"").await;
@@ -209,7 +209,7 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
 
 /// Rejected logins and missing permissions are reported with the broker's message, including the subject.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
+async fn broker_refusal_is_reported_with_its_subject() {
     let mut site = Site::start(Options::default()).await;
     let account = site.web1().account();
     let credentials = site.broker.credentials(&account);

@@ -75,7 +75,7 @@ async fn settled(site: &Site) -> [BTreeMap<String, f64>; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c55_numbers_tell_what_happened_and_no_secret() {
+async fn metrics_count_events_and_hide_secrets() {
     let mut site = Site::running(&["web1"], 60).await;
     let before = pages(&site).await;
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
@@ -172,7 +172,7 @@ async fn c55_numbers_tell_what_happened_and_no_secret() {
 
 /// The search for secrets includes metrics, statuses and lists. It would find a secret in them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c55_pages_and_statuses_are_part_of_what_is_searched() {
+async fn secret_search_covers_pages_and_statuses() {
     let mut site = Site::running(&["web1"], 1).await;
     let version = site.store("own/forge/pw", b"canary of the pages");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;

@@ -23,7 +23,7 @@ async fn consumers(site: &Site) -> usize {
 /// Changed files are restored while the broker is down. Changes of values meanwhile are applied after its
 /// return, and no consumers leak.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_back() {
+async fn files_survive_broker_outage_and_update_afterwards() {
     let mut site = Site::running(&["web1"], 60).await;
     site.config("web1", "forge", "a", "1").await;
     site.store("own/forge/pw", b"t50-secret");
@@ -66,7 +66,7 @@ async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_
 /// If a bucket is deleted and recreated empty, nothing is removed for ten minutes. Entries that come back in
 /// that time were never gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t51_a_lost_mirror_is_no_removal() {
+async fn lost_mirror_removes_nothing() {
     let mut site = Site::running(&["web1"], 1).await;
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     let module = site.web1().module("forge").file_with("a", "x", tell).item("c", "x");

@@ -97,7 +97,7 @@ async fn aim(site: &Site, signal: Signal) {
 /// The panics are logged without secrets. The module continues with the values it has, and requests to the
 /// vault use a new key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
+async fn client_panic_hides_secrets_and_recovers() {
     let mut site = Site::start(Options::default()).await;
     site.machines[0].start_engine().await;
     let arguments = serde_json::to_string(&site.web1().client_arguments()).unwrap();

@@ -19,7 +19,7 @@ fn mode(site: &Site, name: &str) -> u32 {
 
 /// Modes of existing files are kept or set as declared, regardless of the umask, and never give more access.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
+async fn file_modes_ignore_umask() {
     for mask in ["000", "077"] {
         let mut site = Site::start(Options::default()).await;
         site.web1_mut().mask = Some(mask);
@@ -66,7 +66,7 @@ async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
 /// With a read-only directory, a file that is a mount point, and a full disk: the report names the path, old
 /// contents stay complete, and no module is partially applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c37_c49_c54_c74_places_that_cannot_be_written_are_named_and_nothing_is_half() {
+async fn unwritable_paths_are_reported_without_partial_writes() {
     require::success(
         "a mount namespace",
         Command::new("unshare").args(["-m", "sh", "-c", "mount -t tmpfs none /mnt"]),

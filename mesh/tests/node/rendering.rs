@@ -1,4 +1,4 @@
-//! Tests how files are filled with values, and how modules wait for missing values.
+//! Tests how files are rendered with values, and how modules wait for missing values.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
@@ -15,7 +15,7 @@ const APPLIED_ONE: &str = "applied a=written";
 /// The file has the expected bytes, mode and owner. The report on the subject and in the bucket are the same
 /// and have the right digests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published_and_kept() {
+async fn complete_module_is_rendered_and_reported() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"s3cret of t1");
     site.config("web1", "forge", "http.port", "3000").await;
@@ -58,7 +58,7 @@ async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published
 
 /// All missing values are reported at once, and the report gets shorter as they are set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t2_c43_everything_missing_is_named_at_once_and_one_by_one_it_comes() {
+async fn missing_values_are_all_reported_until_they_arrive() {
     let mut site = Site::running(&["web1"], 1).await;
     let module = site.web1().module("forge").file("a", "${config:a}${config:b}${secret:pw}").secret("pw");
     std::fs::write(site.web1().path("a"), "as before").unwrap();
@@ -80,7 +80,7 @@ async fn t2_c43_everything_missing_is_named_at_once_and_one_by_one_it_comes() {
 
 /// A module waits for a placement value that its plan lacks, and for a kind of value without an owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t3_a_placement_value_and_an_owner_of_a_kind_are_waited_for() {
+async fn placement_value_and_registry_owner_are_awaited() {
     let site = Site::running(&["web1"], 1).await;
     let module = site.web1().module("forge").file("a", "${port:http}");
     site.assign(&module).await;
@@ -101,7 +101,7 @@ async fn t3_a_placement_value_and_an_owner_of_a_kind_are_waited_for() {
 
 /// Errors that can't resolve themselves fail their module with the position; other modules continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
+async fn permanent_error_fails_only_its_module() {
     let site = Site::running(&["web1"], 1).await;
     let module = |name: &str, text: &str| site.web1().module(name).file(name, text);
     site.assign(&module("kind", "\n${foo:bar}")).await;
@@ -129,7 +129,7 @@ async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
 /// An empty string is a value, `null` is not. Values are inserted byte for byte and never parsed as
 /// templates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t5_t6_t8_values_go_in_as_they_are_stored() {
+async fn values_are_rendered_as_stored() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/t6/pw", b"${config:a} $1 \\1 $$ t6");
     for (module, name, stored) in [
@@ -168,7 +168,7 @@ async fn t5_t6_t8_values_go_in_as_they_are_stored() {
 
 /// Only the exact syntax is a placeholder, dollar signs escape it, and other braces stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t7_c47_only_the_exact_form_is_a_placeholder() {
+async fn placeholder_needs_exact_syntax() {
     let site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "a", "3000").await;
     let rest = "${HOME} $${HOME} ${v:-x} ${v:=x} {{ .Values.x }} {% if a %} rate(x{job=\"$job\"}[5m]) $$";
@@ -183,7 +183,7 @@ async fn t7_c47_only_the_exact_form_is_a_placeholder() {
 
 /// Filters work in files that enable them. In others, `|` is part of the name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t9_filters_write_a_value_in_a_formats_own_form() {
+async fn filters_quote_values_for_their_format() {
     let mut site = Site::running(&["web1"], 1).await;
     let value = "it's \"q\"\nx=1 \\ t9";
     site.store("own/forge/pw", value.as_bytes());
@@ -221,7 +221,7 @@ async fn t9_filters_write_a_value_in_a_formats_own_form() {
 
 /// Every text has exactly one token, for all byte values.
 #[test]
-fn t10_every_text_is_one_token_and_no_token_has_two_texts() {
+fn names_and_subject_tokens_map_one_to_one() {
     for byte in 1..=255_u8 {
         let text = char::from(byte).to_string();
         let token = esc(&text);
@@ -244,7 +244,7 @@ fn t10_every_text_is_one_token_and_no_token_has_two_texts() {
 
 /// The same with real programs: a machine name with dots, and a collection with colons.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
+async fn names_with_dots_and_colons_work_in_every_key() {
     let node = "web1.example.com";
     let site = Site::running(&[node], 1).await;
     site.config(node, "forge", "http.port", "1").await;
@@ -271,7 +271,7 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
 /// Needs are recorded once per kind and name while values are missing. Needs that a new plan no longer has
 /// are removed, and known values are not requested again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
+async fn needs_are_recorded_and_dropped_with_their_placeholders() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t11-secret");
     let module = site

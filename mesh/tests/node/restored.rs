@@ -17,7 +17,7 @@ use crate::support::{Fleet, Ready, Site, Team, ask_vault, eventually, eventually
 /// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file
 /// comes back, and the vault doesn't return secrets that only the old plan names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
+async fn old_assignment_stays_removed() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/old", b"t25-old-secret");
     let old = site.web1().module("forge").file("a", "${secret:old}").secret("old");
@@ -76,7 +76,7 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
 /// A vault restored from a backup reports it. A client that starts afterwards keeps the newer secret in its
 /// file. New values arrive, also at clients that were running all the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
+async fn restored_vault_does_not_revive_old_secrets() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     site.store("own/forge/pw", b"t25-first");
     for machine in &site.machines {
@@ -121,7 +121,7 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
 /// With a broker restored from a backup, removed modules and old plans and values don't come back, no matter
 /// whether a program was running or is started afterwards. Each is reported, and new changes arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
+async fn restored_broker_does_not_revive_old_modules_or_values() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     for machine in &site.machines {
         let name = machine.name.clone();

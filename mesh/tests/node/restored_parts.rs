@@ -123,9 +123,9 @@ impl Restore {
         .await;
     }
 
-    /// Waits until exactly these machines wait with this remedy, and all others are applied. No file may
+    /// Waits until exactly these machines wait with this fix, and all others are applied. No file may
     /// change meanwhile.
-    async fn keeps(&self, files: [&str; 3], waiting: &[&str], remedy: &str) {
+    async fn keeps(&self, files: [&str; 3], waiting: &[&str], fix: &str) {
         let expected = (json!(waiting), json!(3 - waiting.len()));
 
         Fleet::until((expected, String::new()), async || {
@@ -135,7 +135,7 @@ impl Restore {
 
             let findings = status["findings"].as_array().into_iter().flatten();
             let (named, others): (Vec<_>, Vec<_>) =
-                findings.partition(|found| found["reason"].as_str().unwrap().contains(remedy));
+                findings.partition(|found| found["reason"].as_str().unwrap().contains(fix));
             let named = named.iter().flat_map(|found| found["machines"].as_array().unwrap());
             let machines = json!(named.filter_map(Value::as_str).collect::<BTreeSet<_>>());
             let others = others.iter().map(ToString::to_string).collect();
@@ -143,13 +143,13 @@ impl Restore {
         })
         .await;
 
-        self.team.fails("status --fail-on any", remedy).await;
+        self.team.fails("status --fail-on any", fix).await;
         assert_eq!(self.files(), files);
     }
 
-    /// Runs a remedy as it is printed.
-    async fn recovers(&self, remedy: &str, content: &str) {
-        self.team.ok(&remedy.replace("DIR", "site").replace("FILE", "key").replace('`', "")).await;
+    /// Runs a fix as it is printed.
+    async fn recovers(&self, fix: &str, content: &str) {
+        self.team.ok(&fix.replace("DIR", "site").replace("FILE", "key").replace('`', "")).await;
         self.has([content; 3]).await;
         self.team.wait_for(Ready::Everything).await;
     }
@@ -430,10 +430,10 @@ async fn secret_of_one_machine_is_not_replaced_by_the_shared_one() {
     site.team.ok("vault set own/app/key/web1 --wait < newer").await;
     site.restore(&[BROKER, SERVE, VAULT]).await;
 
-    let remedy = "--secret own/app/key/web1=FILE";
-    site.keeps(["old newer cert", OLD, OLD], &["web1"], remedy).await;
-    site.team.fails("vault set own/app/key --wait < shared", remedy).await;
-    site.keeps(["old newer cert", "old shared cert", "old shared cert"], &["web1"], remedy).await;
+    let fix = "--secret own/app/key/web1=FILE";
+    site.keeps(["old newer cert", OLD, OLD], &["web1"], fix).await;
+    site.team.fails("vault set own/app/key --wait < shared", fix).await;
+    site.keeps(["old newer cert", "old shared cert", "old shared cert"], &["web1"], fix).await;
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ async fn judged(client: &Client, refused: &Refusals, last: &str) {
 
 /// Accounts may publish and subscribe exactly as listed in the table of accounts.
 #[tokio::test]
-async fn t54_the_broker_lets_each_account_do_what_its_row_says_and_nothing_else() {
+async fn accounts_have_exactly_their_permissions() {
     let dir = TempDir::new().unwrap();
     let broker = MeshBroker::start(dir.path(), &accounts());
     let grants: Vec<_> = accounts().iter().map(Account::grant).collect();
@@ -160,7 +160,7 @@ async fn initialised(broker: &MeshBroker) -> BrokerConnection {
 
 /// The broker rejects a consumer request whose filter differs from the one in its subject.
 #[tokio::test]
-async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
+async fn consumer_reads_only_its_subject() {
     let dir = TempDir::new().unwrap();
     let broker = MeshBroker::start(dir.path(), &accounts());
     initialised(&broker).await;
@@ -181,7 +181,7 @@ async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
 /// consumers of others. More than 500 machines can read a bucket, even if it was created with the broker's
 /// default limit.
 #[tokio::test]
-async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
+async fn account_has_one_consumer_and_thousand_machines_can_read() {
     let dir = TempDir::new().unwrap();
     let broker = MeshBroker::start(dir.path(), &accounts());
     let (client, _) = connect(&broker, &Account::Controller).await;

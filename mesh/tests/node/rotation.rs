@@ -27,7 +27,7 @@ fn get_lines(site: &Site) -> Vec<String> {
 /// A rotated secret reaches its file without a new plan. Its program is notified once, and no other secrets
 /// are requested.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t23_a_rotation_reaches_its_file_and_nothing_else() {
+async fn rotation_changes_only_its_file() {
     let options = Options { providers: vec![("web1", "hub")], ..Options::default() };
     let mut site = Site::start(options).await;
     site.start_machines().await;
@@ -78,7 +78,7 @@ fn digest_of(site: &Site, file: &str) -> String {
 
 /// A client that was cut off still notices a rotation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t24_a_rotation_is_not_missed_by_a_client_that_was_cut_off() {
+async fn rotation_reaches_client_after_disconnect() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t24-secret");
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
@@ -129,7 +129,7 @@ async fn reported(site: &Site, value: &str) {
 ///
 /// How long the rotations take depends on the disk. The unit tests of `Debounce` cover exact timings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t24_ten_rotations_restart_a_program_at_most_once_per_second() {
+async fn rotations_restart_program_at_most_once_per_second() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t24-secret");
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
@@ -156,7 +156,7 @@ async fn t24_ten_rotations_restart_a_program_at_most_once_per_second() {
 
 /// A secret with a path becomes a file with exactly its bytes, always private. Its digest doesn't reveal it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t26_a_secret_with_a_path_is_a_private_file_of_its_bytes() {
+async fn secret_with_path_becomes_private_file() {
     let mut site = Site::running(&["web1"], 1).await;
     let bytes: Vec<u8> = [0, 255, 10, 13, 36, 123].into_iter().chain((0..=255).rev()).collect();
     site.store("own/forge/key", &bytes);
@@ -188,7 +188,7 @@ async fn t26_a_secret_with_a_path_is_a_private_file_of_its_bytes() {
 
 /// A credential issued by a provider's software is waited for, then filled in everywhere it is used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t27_an_issued_credential_is_waited_for_and_filled() {
+async fn issued_credential_is_awaited_and_rendered() {
     let options = Options { providers: vec![("web1", "hub")], ..Options::default() };
     let mut site = Site::start(options).await;
     site.start_machines().await;
@@ -211,7 +211,7 @@ async fn t27_an_issued_credential_is_waited_for_and_filled() {
 
 /// Invalid entries fail. Both ends of a pair have the same value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t28_a_pair_is_one_value_for_both_ends_and_other_forms_are_checked() {
+async fn pair_secret_is_shared_and_other_forms_are_checked() {
     let mut site = Site::running(&["web1", "web2"], 1).await;
     let module = |name: &str, entry| site.web1().module(name).file(name, "x").requires(entry);
     for (name, entry, says) in [

@@ -23,7 +23,7 @@ fn gets(site: &Site, outcome: &str) -> usize {
 /// A secret in five files is requested once in three minutes, even with a reconnect, and once more after a
 /// restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t17_a_secret_is_asked_for_once_in_a_life() {
+async fn secret_is_requested_once_per_run() {
     let mut site = Site::running(&["web1"], 60).await;
     site.store("own/forge/pw", b"t17-secret");
     let mut module = site.web1().module("forge").secret("pw");
@@ -53,7 +53,7 @@ async fn t17_a_secret_is_asked_for_once_in_a_life() {
 /// Secrets are always encrypted on the bus. Each client process has its own key, and replies to an earlier
 /// one are not accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t18_only_boxes_cross_the_bus_and_none_is_good_for_another_life() {
+async fn secret_is_encrypted_for_one_run_of_the_client() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t18-secret");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;
@@ -90,7 +90,7 @@ async fn t18_only_boxes_cross_the_bus_and_none_is_good_for_another_life() {
 
 /// With maximum logging, through all states and up to an abort, the secret only appears in its file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t19_c55_a_secret_is_nowhere_but_in_its_file() {
+async fn secret_appears_only_in_its_file() {
     let mut site = Site::start(Options { pace: 60, ..Options::default() }).await;
     site.web1_mut().environment.push(("RUST_LOG".to_owned(), "trace".to_owned()));
     site.store("own/forge/pw", b"canary-t19-\"quoted\"\n-secret");
@@ -130,7 +130,7 @@ async fn t19_c55_a_secret_is_nowhere_but_in_its_file() {
 
 /// The client waits while the vault is down, and while the secret isn't stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t20_a_vault_that_is_away_and_a_secret_that_is_not_stored_are_waited_for() {
+async fn absent_vault_and_unstored_secret_are_awaited() {
     let mut site = Site::running(&["web1"], 1).await;
     site.kill_vault();
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;
@@ -157,7 +157,7 @@ async fn t20_a_vault_that_is_away_and_a_secret_that_is_not_stored_are_waited_for
 
 /// Files stay when the vault goes away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t21_a_vault_that_goes_away_takes_nothing_with_it() {
+async fn vault_outage_keeps_secrets() {
     let mut site = Site::running(&["web1"], 60).await;
     site.store("own/forge/pw", b"t21-secret");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;
@@ -172,7 +172,7 @@ async fn t21_a_vault_that_goes_away_takes_nothing_with_it() {
 /// A rejection fails the module with the vault's message. The client asks again after ten minutes, not
 /// earlier.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t22_a_refusal_is_asked_again_after_ten_minutes() {
+async fn refused_secret_is_requested_again_after_ten_minutes() {
     let rules = Some("deny provisioner.web1 own/forge/*\n");
     let mut site = Site::start(Options { pace: 40, rules, ..Options::default() }).await;
     site.start_machines().await;

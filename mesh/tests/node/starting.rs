@@ -19,7 +19,7 @@ async fn try_client(site: &Site, change: impl FnOnce(&mut Vec<String>)) -> (Opti
 /// Only one client can run per machine. It refuses to run as root or without a credential, and reads its
 /// credential at every connect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect() {
+async fn client_runs_once_and_rereads_credentials_on_connect() {
     let mut site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "a", "1").await;
     site.assign(&site.web1().module("forge").file("a", "${config:a}")).await;
@@ -62,7 +62,7 @@ async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect()
 /// A vault with a wrong key, a key that others can read, or an invalid store exits with code 78 before it
 /// connects. With the right key, all secrets are there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
+async fn vault_with_unopenable_store_exits_with_78() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t60-secret");
     let last = "mesh-vault.secret-changed.last.last";
@@ -95,7 +95,7 @@ async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
 
 /// Files of the client are private regardless of the umask.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c57_what_programs_keep_is_private_whatever_the_mask() {
+async fn state_files_are_private_despite_umask() {
     let mut site = Site::start(Options::default()).await;
     site.web1_mut().mask = Some("000");
     site.start_machines().await;

@@ -13,7 +13,7 @@ use crate::support::{Site, eventually, eventually_equals, never};
 /// An owned file that was edited, deleted or got another mode or owner is restored within a minute, and its
 /// program is notified once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t41_an_owned_file_is_put_back() {
+async fn owned_file_is_restored() {
     let site = Site::running(&["web1"], 60).await;
     // Without an owner in the plan, a file keeps its current one.
     let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
@@ -59,7 +59,7 @@ async fn t41_an_owned_file_is_put_back() {
 
 /// A seed file is written once and never changed afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t42_a_seed_is_written_once() {
+async fn seed_is_written_once() {
     let site = Site::running(&["web1"], 60).await;
     let seed = json!({"owner-at-runtime": "seed"});
     let module =
@@ -75,7 +75,7 @@ async fn t42_a_seed_is_written_once() {
 /// Twenty minutes without changes do nothing: the files stay the same, no program is notified, and nothing is
 /// reported or stored. A value that is stored differently but gives the same file doesn't change it either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t44_c52_twenty_minutes_without_a_change_do_nothing() {
+async fn idle_client_does_nothing_for_twenty_minutes() {
     let mut site = Site::running(&["web1"], 240).await;
     site.store("own/forge/pw", b"t44-secret");
     site.config("web1", "forge", "a", "{\"x\":1,\"y\":2}").await;
@@ -118,7 +118,7 @@ async fn t44_c52_twenty_minutes_without_a_change_do_nothing() {
 
 /// A removed module leaves nothing behind, even if the engine or the client was down meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t48_a_module_that_is_taken_off_leaves_nothing() {
+async fn unassigned_module_leaves_nothing() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/first/pw", b"t48-secret");
     let module = |site: &Site, name: &str| site.web1().module(name).file(name, "${config:a}").item("c", "x");
@@ -168,7 +168,7 @@ async fn gone(site: &Site, place: usize, module: &str) {
 /// When a plan drops files, owned files are removed, edited seed files stay, and a managed file only loses
 /// our part.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t49_a_file_that_the_plan_drops_goes_and_what_is_not_ours_stays() {
+async fn dropped_file_is_removed_and_foreign_files_stay() {
     let site = Site::running(&["web1"], 1).await;
     fs::write(site.web1().path("managed"), "theirs\n").unwrap();
     let block = json!({"owner-at-runtime": "managed", "managed": {"format": "block", "comment": "#"}});

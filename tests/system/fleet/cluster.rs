@@ -1,4 +1,4 @@
-//! Tests shared staging with real brokers that have no JetStream, or have lost their peers.
+//! Tests a shared canary rollout with real brokers that have no JetStream, or have lost their peers.
 
 use super::canary::FLEET_LOGIN;
 use crate::cluster::site::members;

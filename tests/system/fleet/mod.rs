@@ -1,4 +1,4 @@
-//! Tests staging and renewal.
+//! Tests what needs the fleet connection: the canary rollout, renewal, and the records of running servers.
 
 pub mod canary;
 mod cluster;

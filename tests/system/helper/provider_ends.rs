@@ -82,18 +82,18 @@ async fn ends(shutdown: &str, signal: Signal) {
 }
 
 #[tokio::test]
-async fn c66_a_host_that_is_stopped_leaves_no_provider_and_nothing_that_one_started() {
+async fn stopped_daemon_leaves_no_provider_or_descendant() {
     ends("serve()", Signal::TERM).await;
 }
 
 #[tokio::test]
-async fn c66_a_provider_that_ignores_every_wish_is_killed_before_its_host_ends() {
+async fn unresponsive_provider_is_killed_before_daemon_exits() {
     let deaf = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\ntry:\n    serve()\nfinally:\n    time.sleep(600)";
     ends(deaf, Signal::TERM).await;
 }
 
 #[tokio::test]
-async fn b23_a_host_that_is_killed_again_and_again_loses_no_server_and_configures_none_twice() {
+async fn repeated_kills_lose_no_server_and_configure_none_twice() {
     let body = "\
 def slow(host, attrs):
     time.sleep(0.02)

@@ -128,7 +128,7 @@ const MERGES: [MergeSteps; 11] = [
 ];
 
 #[test]
-fn t43_our_part_is_put_in_kept_and_taken_out_and_the_rest_stays_byte_for_byte() {
+fn merge_and_removal_preserve_other_bytes() {
     let html =
         Managed { comment: Some("<!--".to_owned()), comment_end: Some("-->".to_owned()), ..block_at_start() };
     let mut formats = vec![block(), block(), html];

@@ -109,7 +109,7 @@ async fn fixed_list_of_users_is_checked() {
 }
 
 #[tokio::test]
-async fn value_that_breaks_a_format_names_a_remedy() {
+async fn value_that_breaks_a_format_names_a_fix() {
     let team = Team::running("").await;
     let write = |format: &str| {
         let managed = json!({"owner-at-runtime": "managed", "managed": {"format": format}});
