@@ -63,7 +63,7 @@ fn roster(criterion: &mut Criterion) {
         bench.iter_batched_ref(
             || full(&identities, now),
             |roster| {
-                while let Some(admission) = roster.admit(now) {
+                while let Some(admission) = roster.start_next(now) {
                     roster.finish(admission.attempt_id, AttemptOutcome::Provisioned, now, 0.5);
                 }
             },

@@ -84,7 +84,8 @@ mod tests {
         open(&file, 0o600);
         open(folder.path(), 0o700);
         let nobody = UnixAccount::find("nobody", None, &[]).unwrap();
-        let told = || nobody.act(CapabilitySet::empty(), || how_to_read(&file)).unwrap().unwrap_or_default();
+        let told =
+            || nobody.run_as(CapabilitySet::empty(), || how_to_read(&file)).unwrap().unwrap_or_default();
         let closed = format!("cannot access the directory `{}`", folder.path().display());
         assert!(told().contains(&closed), "{}", told());
         open(folder.path(), 0o755);

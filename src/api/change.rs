@@ -30,7 +30,7 @@ use utoipa::ToSchema;
 
 use super::operation::bad_input;
 use super::report::{RunStateView, run_state_view};
-use super::{ApiContext, ApiError, ForgetPreview, NewInvitation, RequestFields};
+use super::{ApiContext, ApiError, NewInvitation, RequestFields, SelectedHosts};
 
 /// Maximum length of the requester's name, in characters.
 pub(crate) const MAX_WHO: usize = 200;
@@ -112,10 +112,10 @@ pub(super) struct ChangeEffect {
     pub retried: Option<RetriedHosts>,
     pub reprovision: Option<ReprovisionReceipt>,
     pub forgotten: Option<usize>,
-    pub would_forget: Option<ForgetPreview>,
-    pub left_out: Option<ForgetPreview>,
-    pub removed: Option<ForgetPreview>,
-    pub would_remove: Option<ForgetPreview>,
+    pub would_forget: Option<SelectedHosts>,
+    pub left_out: Option<SelectedHosts>,
+    pub removed: Option<SelectedHosts>,
+    pub would_remove: Option<SelectedHosts>,
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
     pub unsaved: bool,
@@ -161,17 +161,17 @@ pub(crate) struct ChangeReport {
     pub forgotten: Option<usize>,
     /// Result of a dry run of `forget`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub would_forget: Option<ForgetPreview>,
+    pub would_forget: Option<SelectedHosts>,
     /// The hosts that match, but that `forget` skips because they are between `configure` and their restart.
     /// Missing if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub left_out: Option<ForgetPreview>,
+    pub left_out: Option<SelectedHosts>,
     /// The hosts that `remove` has removed. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub removed: Option<ForgetPreview>,
+    pub removed: Option<SelectedHosts>,
     /// Result of a dry run of `remove`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub would_remove: Option<ForgetPreview>,
+    pub would_remove: Option<SelectedHosts>,
     /// Result of `invite`. Missing for other changes, and if another instance generates the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invited: Option<NewInvitation>,
@@ -281,7 +281,7 @@ impl ApiContext {
         let AuditedRequest { operation, via, who, why, host, cause, detail } = request;
         let id = uuid::Uuid::new_v4().to_string();
         let via = via.as_str();
-        let run_state = run_state_view(&self.control.state()).says;
+        let run_state = run_state_view(&self.control.state()).text;
         tracing::info!(
             component = "control",
             host,

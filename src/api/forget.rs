@@ -50,7 +50,8 @@ pub(super) struct ForgetRequest {
 
 /// The hosts that `forget` or `remove` has selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ForgetPreview {
+#[schema(as = ForgetPreview)]
+pub(crate) struct SelectedHosts {
     /// Number of hosts. In a cluster, it is a lower bound if `names` is not complete.
     pub hosts: usize,
     /// Their names, in order; at most 2,000 from each instance.
@@ -58,7 +59,7 @@ pub(crate) struct ForgetPreview {
     pub names: BTreeSet<String>,
 }
 
-impl ForgetPreview {
+impl SelectedHosts {
     pub(super) fn add(&mut self, host: &Identity) {
         self.hosts += 1;
         if self.names.len() < MAX_NAMED {
@@ -73,9 +74,9 @@ impl ForgetPreview {
     }
 }
 
-impl From<ForgetPreview> for ChangeEffect {
-    fn from(preview: ForgetPreview) -> Self {
-        Self { would_forget: Some(preview), ..Self::default() }
+impl From<SelectedHosts> for ChangeEffect {
+    fn from(selected: SelectedHosts) -> Self {
+        Self { would_forget: Some(selected), ..Self::default() }
     }
 }
 
@@ -176,7 +177,7 @@ async fn preview_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, A
     if !has_history && names_to_free(api, &host).is_empty() && api.scheduler.host(host).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
-    Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
+    Ok(SelectedHosts { hosts: 1, names: [name].into() }.into())
 }
 
 async fn forget_all(api: &ApiContext, query: HostQuery) -> Result<ChangeEffect, ApiError> {
@@ -220,7 +221,7 @@ async fn names_to_free_among(
 
 async fn preview_all(api: &ApiContext, mut query: HostQuery) -> Result<ChangeEffect, ApiError> {
     let committed = api.scheduler.committed().await?;
-    let mut effect = ChangeEffect::from(ForgetPreview::default());
+    let mut effect = ChangeEffect::from(SelectedHosts::default());
 
     query.most = FLEET_PAGE;
     loop {

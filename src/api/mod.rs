@@ -48,7 +48,7 @@ pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via,
 pub(crate) use self::client::{HOSTS_PER_MESSAGE, Peers};
 pub(crate) use self::cluster_requests::{joined_overview, run_for_cluster};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
-pub(crate) use self::forget::ForgetPreview;
+pub(crate) use self::forget::SelectedHosts;
 pub(crate) use self::health::{
     BrokerConnections, HealthProblem, HealthSummary, InstanceReports, ProblemKind, ProblemLevel, servers,
 };

@@ -479,7 +479,7 @@ async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, 
     let state = api.control.state();
     // On standby, during a drain or after an operator's pause, the discovered servers would not be provisioned.
     if !state.admits() {
-        return Err(ApiError::NotNow { state: run_state_view(&state).says });
+        return Err(ApiError::NotNow { state: run_state_view(&state).text });
     }
 
     (api.start_discovery)()?;

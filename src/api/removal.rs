@@ -25,7 +25,7 @@ use super::change::{ChangeEffect, Reason};
 use super::forget::FLEET_PAGE;
 use super::operation::{Button, ButtonPlace, Operation, bad_input};
 use super::operations::identity;
-use super::{ApiContext, ApiError, ForgetPreview};
+use super::{ApiContext, ApiError, SelectedHosts};
 
 /// Maximum number of machines in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 1000;
@@ -163,7 +163,7 @@ async fn remove(
     }
 
     if request.dry_run {
-        let mut names = ForgetPreview::default();
+        let mut names = SelectedHosts::default();
         for target in &targets {
             names.add(&target.name);
         }
@@ -182,7 +182,7 @@ async fn remove_all(
     targets: &[Target],
     order: RemovalOrder,
 ) -> Result<ChangeEffect, ApiError> {
-    let mut names = ForgetPreview::default();
+    let mut names = SelectedHosts::default();
     let mut being_configured = None;
     for batch in targets.chunks(BATCH_SIZE) {
         let removals: Vec<_> =

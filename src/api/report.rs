@@ -155,7 +155,7 @@ impl StatusReport {
         let line = format!(
             "{}; {broker}; {waiting} waiting, {provisioning} provisioning, {restarting} restarting, {serving} serving, \
              {unconfirmed} unconfirmed, {} failing",
-            self.run_state.says,
+            self.run_state.text,
             retrying + failed
         );
         plain_text(&line, false)
@@ -172,7 +172,8 @@ pub struct RunStateView {
     /// True if a stop or drain has been requested.
     pub draining: bool,
     /// Run state as text, for example `paused by ann@ops since 2026-03-01T08:00:00Z because of the move`.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub text: String,
 }
 
 impl RunStateView {
@@ -284,7 +285,7 @@ pub(crate) fn run_state_view(state: &RunState) -> RunStateView {
     });
     // Leadership lapses if it is not renewed in time; another instance may lead by now.
     let leading = state.leading && !state.has_lapsed();
-    RunStateView { paused, leading, draining: state.draining, says: describe_run_state(state) }
+    RunStateView { paused, leading, draining: state.draining, text: describe_run_state(state) }
 }
 
 fn describe_run_state(state: &RunState) -> String {

@@ -35,7 +35,13 @@ pub(crate) fn election(
     until: LeadingUntil,
     recorder: Recorder,
 ) -> ElectionHandle {
-    let settings = ElectorSettings::peer(&config.identity, link.clone(), control.clone(), until, recorder);
+    let settings = ElectorSettings::like_choria_provisioner(
+        &config.identity,
+        link.clone(),
+        control.clone(),
+        until,
+        recorder,
+    );
     ElectionHandle::new(settings)
 }
 

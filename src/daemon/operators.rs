@@ -112,14 +112,14 @@ impl OperatorKey {
     ) -> Option<Vec<u8>> {
         let request = SealedRequest { id: id.to_owned(), time: now_ms(), fields };
         let json = serde_json::to_string(&request).ok()?;
-        self.0.close(&request_context(operation, instance), &json)
+        self.0.encrypt(&request_context(operation, instance), &json)
     }
 
     /// Returns the body of a reply, and whether it is an error. `None` unless an instance sent it for this
     /// request.
     pub(crate) fn open_reply(&self, id: &str, sealed: &[u8]) -> Option<(Vec<u8>, bool)> {
         let open_as = |is_error| {
-            let body = self.0.open(&reply_context(id, is_error), sealed)?;
+            let body = self.0.decrypt(&reply_context(id, is_error), sealed)?;
             Some((body.as_bytes().to_vec(), is_error))
         };
 
@@ -224,7 +224,7 @@ impl OperatorGate {
         let addressee = if request.is_for_all { None } else { Some(self.instance.as_str()) };
         let context = request_context(request.endpoint, addressee);
         let (name, operator, text) = operators.into_iter().find_map(|(name, operator)| {
-            let text = operator.key.0.open(&context, &request.payload)?;
+            let text = operator.key.0.decrypt(&context, &request.payload)?;
             Some((name, operator, text))
         })?;
 
@@ -266,7 +266,7 @@ impl OperatorGate {
             EndpointReply::Answer(body) => (body, false),
             EndpointReply::Fault { body, .. } => (body, true),
         };
-        let sealed = operator.key.0.close(&reply_context(&id, is_error), str::from_utf8(&body).ok()?)?;
+        let sealed = operator.key.0.encrypt(&reply_context(&id, is_error), str::from_utf8(&body).ok()?)?;
         Some(EndpointReply::Answer(sealed.into()))
     }
 

@@ -29,7 +29,7 @@ impl Description {
 impl Site {
     /// The address that this broker had before the change. `None` if it is new.
     pub(super) fn previous_address(&self, broker: &ServerAddress) -> Option<&ServerAddress> {
-        let before = &self.applied.brokers;
+        let before = &self.applied_description.brokers;
         let was_renamed = |old: &&ServerAddress| self.description.former_brokers.get(old) == Some(broker);
         before.iter().find(|old| *old == broker).or_else(|| before.iter().find(was_renamed))
     }
@@ -37,13 +37,14 @@ impl Site {
     pub(super) fn removed_brokers(&self) -> Vec<ServerAddress> {
         let kept: Vec<_> =
             self.description.brokers.iter().filter_map(|new| self.previous_address(new)).collect();
-        self.applied.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
+        self.applied_description.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
     }
 
     /// Whether the brokers must begin with empty storage. A cluster would delete the streams of a single
     /// broker, and would go on counting a member that has left.
     pub(super) fn resets_storage(&self) -> bool {
-        let becomes_cluster = self.applied.own_brokers().len() == 1 && self.description.brokers.len() > 1;
+        let becomes_cluster =
+            self.applied_description.own_brokers().len() == 1 && self.description.brokers.len() > 1;
         becomes_cluster || !self.removed_brokers().is_empty()
     }
 
@@ -63,7 +64,7 @@ impl Site {
 
         for old in self.removed_brokers() {
             for file in BROKER_FILES {
-                let name = format!("{}/{file}", self.applied.broker_subdirectory(&old));
+                let name = format!("{}/{file}", self.applied_description.broker_subdirectory(&old));
                 self.files.remove(&name);
                 self.history.generated.remove(&name);
             }
@@ -76,7 +77,7 @@ impl Site {
     fn update_known_broker_lists(&mut self) -> Result<(), SiteError> {
         let mut lists = std::mem::take(&mut self.history.broker_lists);
         let becomes_unreachable = |list: &Vec<String>| {
-            self.applied.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list)
+            self.applied_description.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list)
         };
 
         if !self.is_forced
@@ -127,7 +128,7 @@ impl Site {
         let mut moves = Vec::new();
         for broker in self.description.own_brokers() {
             let Some(old) = self.previous_address(broker) else { continue };
-            let from = self.applied.broker_subdirectory(old);
+            let from = self.applied_description.broker_subdirectory(old);
             let to = self.description.broker_subdirectory(broker);
             if from != to {
                 moves.extend(BROKER_FILES.map(|file| (format!("{from}/{file}"), format!("{to}/{file}"))));

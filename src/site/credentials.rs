@@ -96,7 +96,7 @@ impl Site {
 
     /// Makes the credentials that are new in the description, were removed by this change, or were asked for.
     pub(super) fn update_credentials(&mut self) -> Result<(), SiteError> {
-        let known = self.applied.credentials();
+        let known = self.applied_description.credentials();
         let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
 
         for credential in
@@ -129,7 +129,7 @@ impl Site {
             self.files.put_secret("provisioner/read.token", keys::random_password()?);
         }
         self.grant_command_subjects()?;
-        self.update_image_token()
+        self.update_provisioning_jwt()
     }
 
     /// True if this change has removed one of these files, or if one is to be recreated.
@@ -238,7 +238,7 @@ impl Site {
         let stem = format!("{}/broker", self.description.broker_subdirectory(broker));
         let validity = self.description.validity;
         let hosts = self.description.hosts_of(broker);
-        let hosts_before = self.previous_address(broker).map(|old| self.applied.hosts_of(old));
+        let hosts_before = self.previous_address(broker).map(|old| self.applied_description.hosts_of(old));
         let is_new = hosts_before.is_none();
         let hosts_changed = hosts_before.as_ref() != Some(&hosts);
 
@@ -318,22 +318,22 @@ impl Site {
     }
 
     /// Whether provisioning.jwt has to name other brokers or another SRV domain than before.
-    fn changes_image_brokers(&self) -> bool {
-        let has_other_brokers = self.applied.brokers != self.description.brokers;
-        self.applied.srv_domain != self.description.srv_domain
+    fn changes_provisioning_brokers(&self) -> bool {
+        let has_other_brokers = self.applied_description.brokers != self.description.brokers;
+        self.applied_description.srv_domain != self.description.srv_domain
             || (has_other_brokers && self.description.srv_domain.is_none())
     }
 
     const fn changes_upgrades(&self) -> bool {
-        self.applied.upgrades != self.description.upgrades
+        self.applied_description.upgrades != self.description.upgrades
     }
 
     /// Signs provisioning.jwt again if the change affects it. Its claim `cht` is the provisioning token. That
     /// is the secret which the provisioner must present to servers.
-    fn update_image_token(&mut self) -> Result<(), SiteError> {
+    fn update_provisioning_jwt(&mut self) -> Result<(), SiteError> {
         // The operator makes provisioning.jwt, so this can only remind them.
-        if self.shared.has_foreign_image {
-            if self.changes_image_brokers() {
+        if self.shared.has_foreign_provisioning_jwt {
+            if self.changes_provisioning_brokers() {
                 self.notes.push(
                     "Create a provisioning.jwt that lists the new brokers, and put it into your \
                      machine images."
@@ -345,7 +345,7 @@ impl Site {
 
         let claims =
             self.files.get(PROVISIONING_JWT_FILE)?.and_then(|text| parse_provisioning(text.trim()).ok());
-        let has_token = claims.as_ref().is_some_and(|claims| claims.cht == *self.shared.token);
+        let has_token = claims.as_ref().is_some_and(|claims| claims.token == *self.shared.token);
         let is_token_replaced = self.shared.token != self.applied_token;
         // The token differs although this command has not replaced it, so it was edited by hand.
         if claims.is_some() && !has_token && !is_token_replaced {
@@ -355,17 +355,17 @@ impl Site {
             self.notes.push(note.to_owned());
         }
 
-        let claims_changed = self.changes_image_brokers() || self.changes_upgrades();
+        let claims_changed = self.changes_provisioning_brokers() || self.changes_upgrades();
         let needs_token = is_token_replaced && !has_token;
         if needs_token || claims_changed || self.needs_creating("image/provisioning", ["jwt"]) {
-            self.make_image_token()?;
+            self.make_provisioning_jwt()?;
         }
         Ok(())
     }
 
     /// Signs provisioning.jwt. What an operator has added to the previous one stays.
-    pub(crate) fn make_image_token(&mut self) -> Result<(), SiteError> {
-        let key = self.image_signing_key()?;
+    pub(crate) fn make_provisioning_jwt(&mut self) -> Result<(), SiteError> {
+        let key = self.provisioning_jwt_signing_key()?;
         let urls = self.description.urls();
         let image = ImageToken {
             token: &self.shared.token,
@@ -380,21 +380,21 @@ impl Site {
         let mut new = image.claims(token_terms(None)?);
         if let Some(domain) = &self.description.srv_domain {
             // Choria refuses a token with both the URLs of brokers (`chu`) and an SRV domain (`chsrv`).
-            new.chu.clear();
-            new.chsrv.clone_from(domain);
+            new.brokers.clear();
+            new.srv_domain.clone_from(domain);
         }
 
         let public = VerifyKey::Ed25519(key.ed25519_public().unwrap_or_default());
         let previous = self.files.get(PROVISIONING_JWT_FILE)?.unwrap_or_default();
         if let Ok(mut previous_claims) = verify_provisioning(previous.trim(), &public, clock::now()) {
-            if self.changes_image_brokers() {
-                previous_claims.chu = new.chu;
-                previous_claims.chsrv = new.chsrv;
+            if self.changes_provisioning_brokers() {
+                previous_claims.brokers = new.brokers;
+                previous_claims.srv_domain = new.srv_domain;
             }
             if self.changes_upgrades() {
                 previous_claims.update = new.update;
             }
-            previous_claims.cht = new.cht;
+            previous_claims.token = new.token;
             previous_claims.standard = new.standard;
             new = previous_claims;
         }
@@ -404,7 +404,7 @@ impl Site {
     }
 
     /// The key that signs provisioning.jwt: the issuer, or a separate key in a network with certificates.
-    fn image_signing_key(&self) -> Result<SigningKey, SiteError> {
+    fn provisioning_jwt_signing_key(&self) -> Result<SigningKey, SiteError> {
         const SEED: &str = "offline/image.seed";
         if self.description.uses_tokens() {
             return self.issuer();
@@ -412,7 +412,7 @@ impl Site {
 
         let file = self.files.path(SEED);
         let key = keys::parse_seed(&read_offline_file(&self.files, SEED, "")?, &file)?;
-        if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.image_key.trim()) {
+        if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.provisioning_jwt_key.trim()) {
             return Err(unusable(&file, "it is not the key that signed this network's provisioning.jwt"));
         }
         Ok(key)

@@ -83,7 +83,7 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     }
 
     // The files already match this description, so it counts as the one that was applied last.
-    site.applied = site.description.clone();
+    site.applied_description = site.description.clone();
     reconstruct_generated(site, original_dir)?;
     site.notes.push(
         "site.yaml was derived from the existing files in this directory. Check that its \
@@ -169,7 +169,7 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
     let mut shared = Shared {
         trusted: site.files.get("provisioner/ca.pem")?.map(|pem| pem.to_string()),
         // If `init` had signed provisioning.jwt, it would have left that file or its public key here.
-        has_foreign_image: site.description.joined
+        has_foreign_provisioning_jwt: site.description.joined
             && !site.files.has(PROVISIONING_JWT_FILE)
             && !site.files.has("broker/image.public"),
         ..Shared::default()
@@ -191,9 +191,9 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         })?;
 
         shared.issuer = Some(issuer);
-        shared.image_key = hex::encode(issuer);
+        shared.provisioning_jwt_key = hex::encode(issuer);
     } else {
-        shared.image_key = site.files.read("provisioner/image.public")?.to_string();
+        shared.provisioning_jwt_key = site.files.read("provisioner/image.public")?.to_string();
     }
     Ok(shared)
 }
@@ -300,8 +300,8 @@ fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
     let token = site.files.get(PROVISIONING_JWT_FILE)?.unwrap_or_default();
     let Ok(claims) = parse_provisioning(token.trim()) else { return Ok(()) };
 
-    site.description.srv_domain = parse_host(&claims.chsrv).ok();
-    let brokers = claims.chu.split(',').filter_map(|url| parse_address(url).ok());
+    site.description.srv_domain = parse_host(&claims.srv_domain).ok();
+    let brokers = claims.brokers.split(',').filter_map(|url| parse_address(url).ok());
     site.history.broker_lists.insert(brokers.map(|broker| host_and_port(&broker)).collect());
     Ok(())
 }

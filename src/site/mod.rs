@@ -5,9 +5,7 @@
 //! match. Keys and credentials are generated once (`credentials`). All other files are generated each time (`texts`),
 //! and merged with the operator's edits (`merge`). `files` writes all changes or none.
 //!
-//! `applied` is the description that the files on disk follow, and `description` the one that they will follow
-//! after the commit. `applied` comes from the stored state, not from site.yaml, so an edit of that file is a change
-//! like any other. The directory is locked from `open` until the `Site` is dropped, if its file system allows that.
+//! The directory is locked from `open` until the `Site` is dropped, if its file system allows that.
 
 mod brokers;
 mod callers;
@@ -207,8 +205,9 @@ pub(crate) struct Site {
     /// The secrets and public keys on which the files have to agree.
     pub shared: Shared,
     pub files: Files,
-    /// The description that the files on disk follow.
-    applied: Description,
+    /// What the files on disk follow. It comes from the stored state, not from site.yaml, so an edit of that file is a
+    /// change like any other.
+    applied_description: Description,
     /// The provisioning token, the secret shared with new servers, that the files on disk have.
     applied_token: Zeroizing<String>,
     /// What earlier changes have left for this one, such as the generated texts without edits.
@@ -231,7 +230,7 @@ impl Site {
         Ok(Self {
             files: Files::new(&dir),
             dir,
-            applied: description.clone(),
+            applied_description: description.clone(),
             applied_token: Zeroizing::default(),
             description,
             shared: Shared::default(),
@@ -260,7 +259,7 @@ impl Site {
         site.paths_to_recreate.clear();
 
         if let Some(stored) = StoredSite::read(&site.files)? {
-            site.applied = stored.description(&site.files)?;
+            site.applied_description = stored.description(&site.files)?;
             site.shared = stored.shared;
             site.history = stored.history;
             // Instances use the secrets in provisioner.yaml, so an edit there takes precedence over the stored ones.
@@ -271,10 +270,11 @@ impl Site {
         site.applied_token = site.shared.token.clone();
 
         site.description = match site.files.get(DESCRIPTION)? {
-            Some(text) => {
-                site.applied.with_edits(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?
-            }
-            None => site.applied.clone(),
+            Some(text) => site
+                .applied_description
+                .with_edits(&text)
+                .map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
+            None => site.applied_description.clone(),
         };
         Ok(site)
     }

@@ -20,7 +20,7 @@ pub(crate) type DescribeInvitations = fn(&[String], PathBuf) -> String;
 impl Site {
     /// Adds a note on the invitations of those who stop being admins. These still admit machines afterwards.
     pub(super) fn note_invitations(&mut self, describe: DescribeInvitations) -> Result<(), SiteError> {
-        let mut former_admins = self.applied.admins.clone();
+        let mut former_admins = self.applied_description.admins.clone();
         former_admins.retain(|name| !self.description.admins.contains(name));
         if former_admins.is_empty() {
             return Ok(());
@@ -28,7 +28,7 @@ impl Site {
 
         // An edit of provisioner.yaml may have turned admission on.
         let is_admission_overridden = self.overrides()?.iter().any(|edit| edit.key == "admission");
-        if self.applied.admission || is_admission_overridden {
+        if self.applied_description.admission || is_admission_overridden {
             let note = describe(&former_admins, self.control_config_path());
             self.notes.push(note);
         }
@@ -37,7 +37,7 @@ impl Site {
 
     /// Stages what follows from the operators that were added, removed, renamed or given another role.
     pub(super) fn update_operators(&mut self) -> Result<(), SiteError> {
-        let before = self.applied.operators();
+        let before = self.applied_description.operators();
         let after = self.description.operators();
 
         for old in before.iter().filter(|old| !after.contains(old)) {
@@ -99,12 +99,13 @@ impl Site {
         // so that this doesn't look like an edit by the operator.
         if let Some(generated) = self.history.generated.get_mut(RULES) {
             generated.0 =
-                callers::update(&generated.0, &self.applied, &self.description, &self.renames).into();
+                callers::update(&generated.0, &self.applied_description, &self.description, &self.renames)
+                    .into();
         }
 
         if let Some(rules) = self.files.get(RULES)? {
-            let rules = callers::update(&rules, &self.applied, &self.description, &self.renames);
-            self.notes.extend(callers::advice(&rules, &self.applied, &self.description));
+            let rules = callers::update(&rules, &self.applied_description, &self.description, &self.renames);
+            self.notes.extend(callers::advice(&rules, &self.applied_description, &self.description));
             self.files.put_secret(RULES, rules);
         }
 

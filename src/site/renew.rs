@@ -180,7 +180,7 @@ fn credential_files(description: &Description, files: &Files) -> Vec<String> {
 pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
         vec!["Credentials expire at these times; renew them with `quartermaster init --renew`:".to_owned()];
-    for name in credential_files(&site.applied, &site.files) {
+    for name in credential_files(&site.applied_description, &site.files) {
         let end = match site.files.get(&name)? {
             Some(text) => expiry(&text).map_or_else(|| "unknown".to_owned(), clock::rfc3339),
             None => "not in this directory".to_owned(),

@@ -83,7 +83,7 @@ impl Report {
             .map(|Override { key, value, file }| format!("`{key}` is {} in {file}", flow_style(&value)));
 
         Ok(Self {
-            weakenings: site.description.weakenings(&site.applied),
+            weakenings: site.description.weakenings(&site.applied_description),
             overrides: overrides.collect(),
             is_dry_run: site.args.dry_run,
             files: files.collect(),
@@ -169,7 +169,7 @@ impl Steps<'_> {
 
     /// What has to be ready before anything restarts: DNS, the firewall and Vault.
     fn add_preparations(&mut self) {
-        let Site { applied: before, description: after, .. } = self.site;
+        let Site { applied_description: before, description: after, .. } = self.site;
 
         // `former_brokers` keeps all renamings, so only those that this change adds need a step.
         for (old, new) in after.former_brokers.iter().filter(|(old, new)| old.host() != new.host()) {
@@ -207,7 +207,7 @@ impl Steps<'_> {
 
     fn add_broker_steps(&mut self) {
         let site = self.site;
-        let Site { applied: before, description: after, dir, .. } = site;
+        let Site { applied_description: before, description: after, dir, .. } = site;
 
         let has_new_broker = after.brokers.iter().any(|broker| site.previous_address(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
@@ -267,7 +267,7 @@ impl Steps<'_> {
 
     /// The move to Kubernetes, or new files for the pods there.
     fn add_pod_steps(&mut self) {
-        let Site { applied: before, dir, .. } = self.site;
+        let Site { applied_description: before, dir, .. } = self.site;
 
         if !before.kubernetes {
             let install_dir = before.provisioner_install_dir(dir);
@@ -294,7 +294,7 @@ impl Steps<'_> {
 
     /// The move of an instance's state, if its machine or its directory changes.
     fn add_state_move(&mut self) {
-        let Site { applied: before, description: after, dir, .. } = self.site;
+        let Site { applied_description: before, description: after, dir, .. } = self.site;
         let old_state = before.state_dir(dir);
         let state = after.state_dir(dir);
 
@@ -314,7 +314,7 @@ impl Steps<'_> {
     /// The instances that get new files, those that start, and those that stop.
     fn add_machine_steps(&mut self) {
         let site = self.site;
-        let Site { applied: before, description: after, dir, .. } = site;
+        let Site { applied_description: before, description: after, dir, .. } = site;
 
         let changed = self.changed_in("provisioner");
         let has_changed = !changed.is_empty();
@@ -349,7 +349,7 @@ impl Steps<'_> {
     }
 
     fn add_server_and_operator_steps(&mut self) {
-        let Site { applied: before, description: after, .. } = self.site;
+        let Site { applied_description: before, description: after, .. } = self.site;
 
         // Rules that refer to `fleet.admins` produce another configuration even though their file is unchanged.
         let has_other_admins = before.admins != after.admins;

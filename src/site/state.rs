@@ -5,8 +5,6 @@
 //!
 //! The state is staged with the files that it describes, so both change in one commit. A record with a newer
 //! format is refused.
-//!
-//! In names, *image* stands for provisioning.jwt, which is part of the images from which servers start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,9 +36,11 @@ pub(crate) struct Shared {
     /// The roots in every `ca.pem`. `None` if the brokers are not verified.
     pub trusted: Option<String>,
     /// The key or certificate that verifies provisioning.jwt.
-    pub image_key: String,
+    #[serde(rename = "image_key")]
+    pub provisioning_jwt_key: String,
     /// Somebody else makes provisioning.jwt.
-    pub has_foreign_image: bool,
+    #[serde(rename = "has_foreign_image")]
+    pub has_foreign_provisioning_jwt: bool,
     /// The settings with which servers join a mesh.
     pub mesh: BTreeMap<String, String>,
     /// The files with the facts of servers, separated by colons. `None` in a directory of an earlier release.

@@ -62,7 +62,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     add("provisioner", "choria.cfg", provisioner_cfg(site), PUBLIC_MODE);
     add("provisioner", "rules.yaml", rules_yaml(site), SECRET_MODE);
     if description.certificates {
-        add("provisioner", "image.public", shared.image_key.clone(), PUBLIC_MODE);
+        add("provisioner", "image.public", shared.provisioning_jwt_key.clone(), PUBLIC_MODE);
     }
     // The files for operators' commands are useless until the fleet connection may receive such commands.
     if history.serves_operators {
@@ -91,17 +91,17 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
         let folder = description.broker_subdirectory(address);
         add(&folder, "broker.conf", broker_conf(site, address), SECRET_MODE);
         if description.certificates {
-            add(&folder, "image.public", shared.image_key.clone(), PUBLIC_MODE);
+            add(&folder, "image.public", shared.provisioning_jwt_key.clone(), PUBLIC_MODE);
             folders_with_ca_pem.push(folder);
         }
     }
     // The brokers of a network that existed before `init` only get additional settings. If its
-    // provisioning.jwt existed too (`has_foreign_image`), they know its key already.
+    // provisioning.jwt existed too (`has_foreign_provisioning_jwt`), they know its key already.
     if description.joined {
-        let needs_key = description.certificates && !shared.has_foreign_image;
+        let needs_key = description.certificates && !shared.has_foreign_provisioning_jwt;
         add("broker", "additions.conf", broker_additions(site, needs_key), SECRET_MODE);
         if needs_key {
-            add("broker", "image.public", shared.image_key.clone(), PUBLIC_MODE);
+            add("broker", "image.public", shared.provisioning_jwt_key.clone(), PUBLIC_MODE);
         }
     }
 

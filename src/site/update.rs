@@ -29,13 +29,13 @@ impl Site {
 
         // A service from an earlier release has no record of its first files yet. It was installed from the
         // files as they are now, so record them before they change.
-        if self.applied.service {
+        if self.applied_description.service {
             self.record_origin();
         }
 
         // A key rotation must not wait for instances that have left.
         let removed = &mut self.history.removed_instances;
-        removed.extend(self.applied.instances.iter().cloned());
+        removed.extend(self.applied_description.instances.iter().cloned());
         removed.retain(|name| !self.description.instances.contains(name));
 
         self.update_brokers()?;
@@ -53,7 +53,7 @@ impl Site {
 
     /// Refuses changes that can't work, and without `--force` those that lose data. The error says why.
     fn check_change(&self) -> Result<(), &'static str> {
-        let Self { applied: before, description: after, .. } = self;
+        let Self { applied_description: before, description: after, .. } = self;
 
         let kind = |site: &Description| (site.certificates, site.joined, site.vault.is_some());
         if kind(before) != kind(after) {
@@ -62,13 +62,13 @@ impl Site {
                  keys would no longer work",
             );
         }
-        if self.shared.has_foreign_image && after.srv_domain.is_some() {
+        if self.shared.has_foreign_provisioning_jwt && after.srv_domain.is_some() {
             return Err(
                 "`srv_domain` has no effect on a provisioning.jwt that you create yourself; set the SRV \
                  domain when you create that file",
             );
         }
-        if self.shared.has_foreign_image && after.upgrades {
+        if self.shared.has_foreign_provisioning_jwt && after.upgrades {
             return Err(
                 "`upgrades` has no effect on a provisioning.jwt that you create yourself; create it with \
                  `choria jwt prov --upgrade`",

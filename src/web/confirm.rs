@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::api::{ApiError, ChangeReport, ForgetPreview, HostReport, InvitationsReport, RequestFields};
+use crate::api::{ApiError, ChangeReport, HostReport, InvitationsReport, RequestFields, SelectedHosts};
 
 /// What a request would do now.
 #[derive(Debug, Serialize)]
 pub(super) enum Consequence {
-    Forget(ForgetPreview),
+    Forget(SelectedHosts),
     Remove {
-        servers: ForgetPreview,
+        servers: SelectedHosts,
         revokes: bool,
         warning: Option<String>,
     },

@@ -322,7 +322,7 @@ impl TutorialNetwork {
     fn drop_provisioning_token(&self) {
         let old = self.folder.text("image/provisioning.jwt");
         let mut claims = parse_provisioning(old.trim()).unwrap();
-        claims.cht.clear();
+        claims.token.clear();
         let key = SigningKey::from_seed(
             &hex::decode(self.folder.run("cat offline/i*.seed").trim()).unwrap().try_into().unwrap(),
         );

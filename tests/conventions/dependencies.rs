@@ -125,8 +125,8 @@ const KEEPERS: [(&str, &[&str], &str); 7] = [
     ("async_nats", &["actors/src/broker/"], "only the module `broker` speaks to NATS"),
     ("tokio::net", &["actors/src/broker/"], "sockets belong to `broker`"),
     ("std::net::TcpStream", &["actors/src/broker/"], "sockets belong to `broker`"),
-    ("tokio::process", &[], "processes belong to the runtime's `child`"),
-    ("std::process", &["actors/src/helper/"], "processes belong to the runtime's `child`"),
+    ("tokio::process", &[], "processes belong to `quartermaster_common::child`"),
+    ("std::process", &["actors/src/helper/"], "processes belong to `quartermaster_common::child`"),
     ("tokio::fs", &["actors/src/vault/"], "files belong to the vault"),
     (
         "std::fs",

@@ -181,7 +181,7 @@ fn stored_failures_get_reasons() {
 fn attempts_in_flight_continue_without_undo() {
     for release in RELEASES {
         let (mut roster, now) = Sample::of(release).roster();
-        let next = std::iter::from_fn(|| roster.admit(now))
+        let next = std::iter::from_fn(|| roster.start_next(now))
             .map(|attempt| (attempt.identity, attempt.commitment.resume()));
         let next: BTreeMap<_, _> = next.collect();
         assert_eq!(next.keys().collect::<Vec<_>>(), [&node(6), &node(7)], "{release}");
@@ -237,7 +237,8 @@ fn pending_undo_needs_no_decision() {
             "{release}"
         );
         assert!(roster.retry(&node(5), now));
-        let attempt = std::iter::from_fn(|| roster.admit(now)).find(|attempt| attempt.identity == node(5));
+        let attempt =
+            std::iter::from_fn(|| roster.start_next(now)).find(|attempt| attempt.identity == node(5));
         assert_eq!(attempt.unwrap().commitment.resume(), Some(Resume::Undo), "{release}");
     }
 }

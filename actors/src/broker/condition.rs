@@ -1,10 +1,9 @@
 //! Tracks the problems that a broker connection can have while it is up: the broker denies access to a subject, or
 //! the broker's certificate is about to expire.
 //!
-//! The link (the actor that owns the connection) records both in a [`LinkCondition`], which status reports read
-//! through the handle. The condition always describes the current connection, and is empty while there is none. A
-//! broker doesn't answer a request that it denies, so a caller can wait for [`LinkHandle::refusal_of`] instead of
-//! running into a timeout.
+//! The link records both in a [`LinkCondition`], which status reports read through the handle. The condition always
+//! describes the current connection, and is empty while there is none. A broker doesn't answer a request that it
+//! denies, so a caller can wait for [`LinkHandle::refusal_of`] instead of running into a timeout.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::error::RecvError;
 
-use super::incarnation::{Connected, LinkInstance};
+use super::incarnation::{Connected, LinkIncarnation};
 use super::{LinkHandle, ServerAddress};
 use crate::vault::PresentedCertificate;
 
@@ -27,10 +26,10 @@ pub struct LinkCondition {
     pub broker: String,
     /// `None` without TLS, or if the CAs of the system verify the broker.
     pub certificate: Option<PresentedCertificate>,
-    /// The subjects of refused subscriptions. Only a new connection subscribes again.
-    pub refused: BTreeSet<String>,
+    /// Only a new connection subscribes to these subjects again.
+    pub denied_subscriptions: BTreeSet<String>,
     /// The subject on which the replies of servers arrive.
-    pub replies: String,
+    pub reply_subject: String,
 }
 
 /// A subject that the broker doesn't allow.
@@ -76,16 +75,16 @@ impl LinkHandle {
     }
 }
 
-impl LinkInstance {
+impl LinkIncarnation {
     /// Remembers a refused subscription, and tells those who wait in [`LinkHandle::refusal_of`].
     pub(super) fn note_refusal(&self, refusal: Refusal) {
         if let Refusal::Subscription(subject) = &refusal {
             self.shared.condition.send_modify(|condition| {
                 // The link's own subscriptions matter most, so the maximum doesn't apply to them.
-                let is_own = *subject == condition.replies
+                let is_own = *subject == condition.reply_subject
                     || self.settings.events.iter().any(|event| event.subject == *subject);
-                if is_own || condition.refused.len() < MAX_REFUSED {
-                    condition.refused.insert(subject.clone());
+                if is_own || condition.denied_subscriptions.len() < MAX_REFUSED {
+                    condition.denied_subscriptions.insert(subject.clone());
                 }
             });
         }

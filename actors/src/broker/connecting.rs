@@ -1,13 +1,12 @@
-//! Keeps the link connected, and dispatches incoming messages. The actor runs [`LinkInstance::stay_connected`] for its
+//! Keeps the link connected, and dispatches incoming messages. The actor runs [`LinkIncarnation::stay_connected`] for its
 //! whole life.
 //!
 //! Each *round* tries all brokers once, with freshly resolved addresses and freshly loaded credentials, and a
 //! backoff separates the rounds. The link also gives up a working connection in two cases: the broker denies the
 //! subjects for replies (`reply_digest.rs`), or JetStream on that broker keeps failing (`isolation.rs`).
 //!
-//! A supervisor replaces the actor if it fails or blocks. In this file, an *instance* (`LinkInstance`) is one life of
-//! the actor, and not a member of a cluster. A blocked instance may still be running, but only the newest may stay
-//! connected. A *session* is one connection of the NATS client library.
+//! A supervisor replaces the actor if it fails or blocks. A blocked incarnation may still be running, but only the
+//! newest may stay connected.
 //!
 //! Choria brokers allow a client all subjects below the digest of its caller ID. With `Inbox::OwnCalls`, which
 //! clusters use, servers reply on `<collective>.reply.<digest>.<link>.<request>`. `<link>` is random, so that
@@ -26,7 +25,7 @@ use tokio::time::Instant;
 
 use super::JetStreamHealth;
 use super::condition::{LinkCondition, Refusal};
-use super::incarnation::{Connected, LinkInstance};
+use super::incarnation::{Connected, LinkIncarnation};
 use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
 use super::settings::{ConnectFailure, EventSubscription, Inbox, MAX_EVENT_BYTES};
@@ -42,7 +41,7 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new connection waits to learn whether it may receive replies. A later refusal is handled too.
 const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Timeout for closing the connection of the previous actor instance.
+/// Timeout for closing the connection of the previous actor incarnation.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After a connection that lasted at least this long, the link reconnects without a wait and the backoff
@@ -123,7 +122,7 @@ type Arrivals = SelectAll<BoxStream<'static, Arrived>>;
 
 /// Why the link gives up a connection.
 enum ConnectionEnd {
-    /// A new instance of the actor has taken over.
+    /// A new incarnation of the actor has taken over.
     Replaced,
     /// Contains the message for the log.
     Lost(String),
@@ -139,8 +138,8 @@ struct RoundFailure {
     fault: ConnectFault,
 }
 
-impl LinkInstance {
-    /// Connects and reconnects until a new instance of the link actor takes over.
+impl LinkIncarnation {
+    /// Connects and reconnects until a new incarnation of the link actor takes over.
     pub(super) async fn stay_connected(self: Rc<Self>) {
         self.close_predecessor().await;
 
@@ -194,14 +193,14 @@ impl LinkInstance {
     async fn disconnect(&self, connected: &Connected, end: &ConnectionEnd) {
         self.connection_lost();
 
-        // After a replacement, the shared session belongs to the new instance.
+        // After a replacement, the shared session belongs to the new incarnation.
         if !matches!(end, ConnectionEnd::Replaced) {
             self.shared.session.send_replace(None);
         }
         connected.session.close().await;
     }
 
-    /// Closes the connection that the previous instance left behind. If that instance is blocked, it can't
+    /// Closes the connection that the previous incarnation left behind. If that incarnation is blocked, it can't
     /// close the connection itself, and the connection would still receive all replies and events.
     async fn close_predecessor(&self) {
         let abandoned = self.shared.session.send_replace(None);
@@ -466,7 +465,7 @@ impl LinkInstance {
         self.shared.condition.send_replace(LinkCondition {
             broker: connected.server.clone(),
             certificate: connected.certificate,
-            replies: connected.permitted_replies(),
+            reply_subject: connected.permitted_replies(),
             ..LinkCondition::default()
         });
 

@@ -15,7 +15,7 @@ use quartermaster_proto::choria::{Identity, discovery, envelope, subject};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::incarnation::LinkInstance;
+use super::incarnation::LinkIncarnation;
 use super::{Discovered, IdentitySink, LinkError, LinkSettings};
 use crate::broker::transport::printable;
 use crate::model::LinkEvent;
@@ -35,7 +35,7 @@ pub(super) struct DiscoveryRun {
     first_reply: Rc<Notify>,
 }
 
-impl LinkInstance {
+impl LinkIncarnation {
     /// Broadcasts a discovery request and collects replies until the discovery window closes.
     pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
         let connected = self.wait_for_connection(self.settings.reconnect_grace).await?;
@@ -58,7 +58,7 @@ impl LinkInstance {
 
         self.wait_for_replies(&id, &first_reply).await;
 
-        // The run is gone if this instance of the link has ended.
+        // The run is gone if this incarnation of the link has ended.
         let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
         let took = run.window.started.elapsed();
         Ok(Discovered {

@@ -1,4 +1,4 @@
-//! [`LinkInstance`] is the state of the link from one restart to the next. This file sends the calls and messages that
+//! [`LinkIncarnation`] is the state of the link from one restart to the next. This file sends the calls and messages that
 //! arrive through `LinkHandle`, and handles the replies. `connecting.rs`, `discovery.rs` and `scan.rs` have further
 //! methods.
 //!
@@ -7,8 +7,8 @@
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 //!
-//! An *instance* here is one life of that actor, and a *session* is one connection to a broker. If two different
-//! replies arrive, the link sets the call's `conflict` flag, which it shares with the provisioning attempt.
+//! If two different replies arrive, the link sets the call's `conflict` flag, which it shares with the provisioning
+//! attempt.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -82,16 +82,16 @@ impl Connected {
     }
 }
 
-/// One instance of the link; each restart creates a new one.
-pub(super) struct LinkInstance {
+/// One incarnation of the link; each restart creates a new one.
+pub(super) struct LinkIncarnation {
     pub(super) settings: Arc<LinkSettings>,
     /// The link's dependencies, such as credentials and clock, which tests replace.
     pub(super) parts: LinkParts,
-    /// The state that outlives this instance, and that handles read.
+    /// The state that outlives this incarnation, and that handles read.
     pub(super) shared: Arc<LinkShared>,
-    /// Number of this instance. A different number in `shared` means that this instance has been replaced.
+    /// Number of this incarnation. A different number in `shared` means that this incarnation has been replaced.
     pub(super) number: u64,
-    /// Random name that separates this instance's inboxes from those of other clients with the same credentials.
+    /// Random name that separates this incarnation's inboxes from those of other clients with the same credentials.
     pub(super) inbox_name: String,
     pub(super) connected: RefCell<Option<Connected>>,
     /// Which digest of our caller ID, MD5 or SHA-256, the reply subjects use on each broker.
@@ -117,11 +117,11 @@ pub(super) struct LinkInstance {
     waiting_for_connection: Cell<usize>,
 }
 
-impl LinkInstance {
+impl LinkIncarnation {
     pub(super) fn new(LinkHandle { settings, parts, shared, .. }: LinkHandle) -> Self {
         let pending =
             PendingRequests::new(settings.generation, settings.max_pending, INVALID_GRACE, CONFLICT_MEMORY);
-        let number = *shared.instance.borrow();
+        let number = *shared.incarnation.borrow();
         Self {
             settings,
             parts,
@@ -386,7 +386,7 @@ impl LinkInstance {
         self.parts.report(LinkEvent::ReplyRejected { host: printable(host), reason });
     }
 
-    /// Fails requests when their deadline expires. Runs as long as this instance.
+    /// Fails requests when their deadline expires. Runs as long as this incarnation.
     pub(super) async fn expire_requests(self: Rc<Self>) {
         loop {
             let now = Instant::now();
@@ -449,7 +449,7 @@ impl LinkInstance {
         tokio::time::timeout(ECHO_WITHIN, asked).await.is_ok()
     }
 
-    /// Ends this instance: fails all open requests and closes the connection.
+    /// Ends this incarnation: fails all open requests and closes the connection.
     pub(super) fn end(&self) {
         for waiter in self.pending.borrow_mut().clear() {
             let _ = waiter.send(Err(LinkError::Down));
@@ -457,7 +457,7 @@ impl LinkInstance {
         self.discoveries.borrow_mut().clear();
         self.scans.borrow_mut().abandon();
 
-        // Once a newer instance has started, the shared state belongs to that one.
+        // Once a newer incarnation has started, the shared state belongs to that one.
         if self.shared.is_current(self.number) {
             self.shared.session.send_replace(None);
             self.shared.set_state(LinkState::disconnected("the broker connection is being restarted"));

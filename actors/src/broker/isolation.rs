@@ -6,9 +6,6 @@
 //! have failed for `LEAVE_AFTER`, the health becomes `Lost`, and `connecting.rs` disconnects. The link's
 //! *companions*, which are other links of this process, prefer the same broker and leave it too, because a link
 //! that doesn't use JetStream can't notice the failure by itself.
-//!
-//! `LinkShared` is the state of a link that survives restarts of its actor. Its `target` is the broker to which the
-//! link is connected or connecting, and which the companions follow.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -79,28 +76,28 @@ impl LinkShared {
         avoided: Option<&str>,
     ) -> Option<ServerAddress> {
         // A link is among its own companions, and must not follow itself.
-        self.target.send_replace(None);
+        self.chosen_broker.send_replace(None);
         if untried.is_empty() {
             return None;
         }
 
         let preferred = self.live_companions().find_map(|link| {
-            let target = link.target.borrow().clone()?;
-            if avoided == Some(target.to_string().as_str()) {
+            let chosen = link.chosen_broker.borrow().clone()?;
+            if avoided == Some(chosen.to_string().as_str()) {
                 return None;
             }
-            untried.iter().position(|address| *address == target)
+            untried.iter().position(|address| *address == chosen)
         });
 
         let next = untried.remove(preferred.unwrap_or(0));
-        self.target.send_replace(Some(next.clone()));
+        self.chosen_broker.send_replace(Some(next.clone()));
         Some(next)
     }
 
     /// Notes that the connection to this broker has ended. Returns true if JetStream failures were the reason, and
     /// then makes the companions leave that broker too.
     pub(super) fn note_disconnect(&self, broker: &str) -> bool {
-        self.target.send_replace(None);
+        self.chosen_broker.send_replace(None);
         if *self.jetstream.borrow() != JetStreamHealth::Lost {
             return false;
         }

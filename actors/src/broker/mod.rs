@@ -4,8 +4,7 @@
 //!
 //! Other modules hold a [`LinkHandle`], which forwards their requests to the actor [`BrokerLink`]. A handle stays
 //! valid across reconnects and restarts of the actor, because the state that must outlast the actor is in
-//! `LinkShared`. In this module, an *instance* is one run of that actor, from its start to its restart, and not an
-//! instance of the daemon.
+//! `LinkShared`.
 //!
 //! `connecting.rs` keeps the connection up, `incarnation.rs` sends requests and handles what arrives, and `pending.rs`
 //! matches replies to requests.
@@ -86,7 +85,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
-use self::incarnation::LinkInstance;
+use self::incarnation::LinkIncarnation;
 use self::isolation::JetStreamHealth;
 use crate::model::LinkEvent;
 use crate::model::skew_table::ClockSkews;
@@ -142,13 +141,13 @@ struct LinkShared {
     /// The current connection, if there is one.
     session: watch::Sender<Option<Arc<dyn Session>>>,
     last_failure: watch::Sender<Option<ConnectFailure>>,
-    /// Number of the current instance of the actor.
-    instance: watch::Sender<u64>,
+    /// Number of the current incarnation of the actor.
+    incarnation: watch::Sender<u64>,
     jetstream: watch::Sender<JetStreamHealth>,
     /// The links that leave a broker together with this one when its JetStream keeps failing.
     companions: OnceLock<Vec<Weak<Self>>>,
-    /// The broker that this link is connected or connecting to.
-    target: watch::Sender<Option<ServerAddress>>,
+    /// The broker that this link is connected or connecting to. Its companions follow it there.
+    chosen_broker: watch::Sender<Option<ServerAddress>>,
     condition: watch::Sender<LinkCondition>,
     /// Broadcasts each subject for which the broker reports a permission violation.
     refusals: broadcast::Sender<String>,
@@ -176,14 +175,14 @@ impl LinkShared {
     }
 
     fn is_current(&self, number: u64) -> bool {
-        *self.instance.borrow() == number
+        *self.incarnation.borrow() == number
     }
 
-    /// Waits until a newer instance of the actor has started.
+    /// Waits until a newer incarnation of the actor has started.
     async fn wait_until_replaced(&self, number: u64) {
-        let mut instance = self.instance.subscribe();
+        let mut incarnation = self.incarnation.subscribe();
         // The sender lives as long as `self`, so waiting cannot fail.
-        let _ = instance.wait_for(|current| *current != number).await;
+        let _ = incarnation.wait_for(|current| *current != number).await;
     }
 }
 
@@ -213,10 +212,10 @@ impl LinkHandle {
             last_failure: watch::Sender::new(None),
             status: watch::Sender::new(status),
             session: watch::Sender::new(None),
-            instance: watch::Sender::new(0),
+            incarnation: watch::Sender::new(0),
             jetstream: watch::Sender::new(JetStreamHealth::Unused),
             companions: OnceLock::new(),
-            target: watch::Sender::new(None),
+            chosen_broker: watch::Sender::new(None),
             condition: watch::Sender::default(),
             refusals: broadcast::Sender::new(REFUSALS_CAPACITY),
             notice_sink: OnceLock::new(),
@@ -257,16 +256,16 @@ impl LinkHandle {
     }
 
     fn actor(&self, notice: ExitNotice) -> BrokerLink {
-        // The previous instance notices the new number and stops.
-        self.shared.instance.send_modify(|number| *number += 1);
-        BrokerLink { instance: Rc::new(LinkInstance::new(self.clone())), _notice: notice }
+        // The previous incarnation notices the new number and stops.
+        self.shared.incarnation.send_modify(|number| *number += 1);
+        BrokerLink { incarnation: Rc::new(LinkIncarnation::new(self.clone())), _notice: notice }
     }
 
     /// Runs `request` on the link's thread. The request may take `timeout`, plus a grace period for a reconnect.
     async fn ask<T: Send + 'static>(
         &self,
         timeout: Duration,
-        request: impl FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send + 'static,
+        request: impl FnOnce(Rc<LinkIncarnation>) -> ResponseFuture<Result<T, LinkError>> + Send + 'static,
     ) -> Result<T, LinkError> {
         let timeout = timeout + self.settings.reconnect_grace + ASK_MARGIN;
 
@@ -373,9 +372,9 @@ impl LinkHandle {
 /// Mailbox capacity. The number of open requests is limited separately, by `max_pending`.
 const MAILBOX: usize = 1024;
 
-/// The actor that owns the broker connection. `LinkInstance` does its work.
+/// The actor that owns the broker connection. `LinkIncarnation` does its work.
 pub struct BrokerLink {
-    instance: Rc<LinkInstance>,
+    incarnation: Rc<LinkIncarnation>,
     _notice: ExitNotice,
 }
 
@@ -384,23 +383,23 @@ impl Actor for BrokerLink {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
-        ctx.spawn(Rc::clone(&self.instance).expire_requests().into_actor(self));
+        ctx.spawn(Rc::clone(&self.incarnation).expire_requests().into_actor(self));
 
-        // `stay_connected` only ends when a newer instance of the actor has taken over.
-        let connecting = Rc::clone(&self.instance).stay_connected().into_actor(self);
+        // `stay_connected` only ends when a newer incarnation of the actor has taken over.
+        let connecting = Rc::clone(&self.incarnation).stay_connected().into_actor(self);
         ctx.spawn(connecting.map(|(), _, ctx| ctx.stop()));
     }
 }
 
 impl Drop for BrokerLink {
     fn drop(&mut self) {
-        self.instance.end();
+        self.incarnation.end();
     }
 }
 
 quartermaster_common::supervised!(BrokerLink);
 
-type LinkWork<T> = Box<dyn FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send>;
+type LinkWork<T> = Box<dyn FnOnce(Rc<LinkIncarnation>) -> ResponseFuture<Result<T, LinkError>> + Send>;
 
 /// An async function that runs on the link's thread.
 struct LinkRequest<T>(LinkWork<T>);
@@ -413,6 +412,6 @@ impl<T: Send + 'static> Handler<LinkRequest<T>> for BrokerLink {
     type Result = ResponseFuture<Result<T, LinkError>>;
 
     fn handle(&mut self, request: LinkRequest<T>, _: &mut Self::Context) -> Self::Result {
-        request.0(Rc::clone(&self.instance))
+        request.0(Rc::clone(&self.incarnation))
     }
 }

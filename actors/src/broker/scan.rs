@@ -15,7 +15,7 @@ use quartermaster_proto::choria::{Identity, discovery, subject};
 use tokio::time::{Instant, sleep};
 
 use super::discovery::{MAX_REPLIES, RejectedReply, verify_discovery_reply};
-use super::incarnation::LinkInstance;
+use super::incarnation::LinkIncarnation;
 use super::{LinkError, LinkHandle};
 
 /// A scan is cut off if replies still arrive after this time.
@@ -62,7 +62,7 @@ pub(crate) struct ScanResult {
     pub loss: Option<ScanLoss>,
 }
 
-/// The scans of one `LinkInstance`, which is the state of the link actor from one restart to the next.
+/// The scans of one `LinkIncarnation`.
 #[derive(Default)]
 pub(super) struct Scans {
     /// By the ID of their request.
@@ -175,7 +175,7 @@ impl LinkHandle {
     }
 }
 
-impl LinkInstance {
+impl LinkIncarnation {
     async fn scan(self: Rc<Self>, sink: ScanSink) -> Result<ScanResult, LinkError> {
         let connected = self.wait_for_connection(self.settings.reconnect_grace).await?;
         let filter = Filter::for_agent("choria_provision");
@@ -204,7 +204,7 @@ impl LinkInstance {
         Ok(ScanResult { duplicate_names, loss })
     }
 
-    /// Waits until the replies stop. Fails if this instance of the link ends first.
+    /// Waits until the replies stop. Fails if this incarnation of the link ends first.
     async fn collect_replies(&self, id: &str) -> Result<RunningScan, LinkError> {
         let began = Instant::now();
         let quiet_limit = self.scans.borrow().quiet_limit(self.settings.discovery_timeout);

@@ -34,8 +34,8 @@ impl Attempt {
     /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
     pub(super) fn spawn_late_attestation_poll(&self, restart_sent_at: Instant) {
         let tracker = Arc::clone(&self.context.tracker);
-        // `chf` in provisioning.jwt lists the files from which the server reads its facts.
-        let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
+        let can_attest =
+            self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.facts_files));
         let is_wanted = self.server.machine.is_none() && self.uses_attestation();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.

@@ -245,7 +245,7 @@ impl AttemptSettings {
         //   mode unless its configuration forbids that.
         let certainties = ServerCertainties {
             joins_network: destination.is_destination_of(reply),
-            provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
+            provisions_by_default: server.claims.is_some_and(|claims| claims.provisions_by_default),
             has_no_other_settings: true,
         };
         let problem_given = |certainties| {

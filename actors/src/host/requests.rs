@@ -50,7 +50,7 @@ impl Attempt {
         self.check_token(&claims)?;
 
         // `chpd` says that the server enters provisioning mode by default.
-        if !claims.chpd {
+        if !claims.provisions_by_default {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED.call_once(|| {
                 tracing::warn!(

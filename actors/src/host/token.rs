@@ -54,7 +54,7 @@ impl Attempt {
     /// accept every provisioning.jwt that was ever signed, and a hostile machine can accept any token that we send.
     pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), AttemptError> {
         let settings = &self.context.settings;
-        if !settings.jwt_verify_token || settings.knows_token(&claims.cht) {
+        if !settings.jwt_verify_token || settings.knows_token(&claims.token) {
             return Ok(());
         }
 

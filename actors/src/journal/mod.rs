@@ -295,7 +295,7 @@ impl JournalHandle {
         secret: Option<&str>,
     ) {
         let material = match (self.seal(), secret) {
-            (Some(seal), Some(secret)) => seal.close(host.as_str(), secret),
+            (Some(seal), Some(secret)) => seal.encrypt(host.as_str(), secret),
             _ => None,
         };
         self.commit(|journal| journal.record_intent(attempt_id, intent, material)).await;
@@ -582,7 +582,7 @@ fn restored_state(
     for (host, server) in journal.servers() {
         let needs_material = server.unfinished == Some(Unfinished::Configure);
         let material = match (journal.material(host), seal) {
-            (Some(sealed), Some(seal)) if needs_material => seal.open(host.as_str(), sealed),
+            (Some(sealed), Some(seal)) if needs_material => seal.decrypt(host.as_str(), sealed),
             _ => None,
         };
 

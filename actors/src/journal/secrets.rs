@@ -38,11 +38,11 @@ impl Seal {
     }
 
     /// Encrypts `secret` for this host. Returns the nonce followed by the ciphertext.
-    pub fn close(&self, host: &str, secret: &str) -> Option<Vec<u8>> {
-        self.close_bytes(host, secret.as_bytes())
+    pub fn encrypt(&self, host: &str, secret: &str) -> Option<Vec<u8>> {
+        self.encrypt_bytes(host, secret.as_bytes())
     }
 
-    pub(crate) fn close_bytes(&self, host: &str, secret: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn encrypt_bytes(&self, host: &str, secret: &[u8]) -> Option<Vec<u8>> {
         let mut bytes = secret.to_vec();
         let nonce = self.0.seal_in_place_append_tag(Aad::from(host.as_bytes()), &mut bytes).ok()?;
 
@@ -53,12 +53,12 @@ impl Seal {
 
     /// Decrypts a secret of this host. Returns `None` if it belongs to another host or was encrypted with
     /// another key.
-    pub fn open(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<String>> {
-        let secret = self.open_bytes(host, sealed)?;
+    pub fn decrypt(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<String>> {
+        let secret = self.decrypt_bytes(host, sealed)?;
         std::str::from_utf8(&secret).ok().map(|secret| Zeroizing::new(secret.to_owned()))
     }
 
-    pub(crate) fn open_bytes(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    pub(crate) fn decrypt_bytes(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, bytes) = sealed.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
 
@@ -80,7 +80,7 @@ struct StoredRecord {
 /// Encodes a record. Without an encryption key, its secrets are omitted.
 pub(super) fn encode_record(record: &LedgerRecord, host: &str, seal: Option<&Seal>) -> String {
     let (without_secrets, secret) = record.split();
-    let sealed = secret.zip(seal).and_then(|(secret, seal)| seal.close(host, &secret));
+    let sealed = secret.zip(seal).and_then(|(secret, seal)| seal.encrypt(host, &secret));
 
     let stored =
         StoredRecord { record: without_secrets, sealed: sealed.map(|sealed| STANDARD_NO_PAD.encode(sealed)) };
@@ -125,7 +125,7 @@ pub(super) fn decode_without_secrets(text: &str) -> Option<LedgerRecord> {
 /// Decodes a record; `None` if it is invalid.
 fn decode(stored: &StoredRecord, host: &str, seal: Option<&Seal>) -> Option<LedgerRecord> {
     let sealed = stored.sealed.as_ref().and_then(|sealed| STANDARD_NO_PAD.decode(sealed).ok());
-    let secret = sealed.zip(seal).and_then(|(sealed, seal)| seal.open(host, &sealed));
+    let secret = sealed.zip(seal).and_then(|(sealed, seal)| seal.decrypt(host, &sealed));
     LedgerRecord::join(&stored.record, secret.as_ref().map(|secret| secret.as_str()))
 }
 

@@ -54,7 +54,7 @@ impl PreflightSettings {
     pub(super) fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         // The claim `cht` of the server's provisioning.jwt is its provisioning token.
         let token = match parse_provisioning(&snapshot.provisioning_jwt) {
-            Ok(claims) if self.attempt.knows_token(&claims.cht) => Some(token_fingerprint(&claims.cht)),
+            Ok(claims) if self.attempt.knows_token(&claims.token) => Some(token_fingerprint(&claims.token)),
             Ok(_) => Some("other".to_owned()),
             Err(_) => None,
         };

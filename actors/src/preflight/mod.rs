@@ -47,7 +47,7 @@ pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
 /// Runs preflight checks. The tracker uses it through the trait `PreflightPort`.
 pub struct PreflightChecker {
-    site: PreflightSettings,
+    settings: PreflightSettings,
     programs: ExternalPrograms,
     routes: Routes,
 }
@@ -55,13 +55,13 @@ pub struct PreflightChecker {
 impl PreflightChecker {
     /// `brokers` are our provisioning brokers, and `link` is our connection to them, which a CLI command doesn't have.
     pub fn new(
-        site: PreflightSettings,
+        settings: PreflightSettings,
         programs: ExternalPrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
         link: Option<LinkHandle>,
     ) -> Self {
-        Self { site, programs, routes: Routes::new(brokers, resolver, link) }
+        Self { settings, programs, routes: Routes::new(brokers, resolver, link) }
     }
 
     /// The reader of current facts, which only asks the servers whose checks may depend on them.
@@ -71,7 +71,7 @@ impl PreflightChecker {
 
     /// Whether the preflight check of this server may depend on its facts.
     pub(crate) fn reads_facts(&self, name: &Identity) -> bool {
-        decision_reads_facts(&self.site, &self.programs, name)
+        decision_reads_facts(&self.settings, &self.programs, name)
             || batch::steps::read_facts(&self.programs.steps)
     }
 
@@ -89,8 +89,8 @@ impl PreflightChecker {
 
 /// Whether the rules or the helper may read this server's facts in a check. A helper may read anything, but is only
 /// run if it allows dry runs.
-fn decision_reads_facts(site: &PreflightSettings, programs: &ExternalPrograms, name: &Identity) -> bool {
-    match &site.rules {
+fn decision_reads_facts(settings: &PreflightSettings, programs: &ExternalPrograms, name: &Identity) -> bool {
+    match &settings.rules {
         Some(rules) => rules.references(name).iter().any(needs_inventory_rpc),
         None => programs.helper.is_some(),
     }
@@ -98,15 +98,15 @@ fn decision_reads_facts(site: &PreflightSettings, programs: &ExternalPrograms, n
 
 impl PreflightPort for PreflightChecker {
     fn keys(&self) -> &SnapshotKeys {
-        &self.site.keys
+        &self.settings.keys
     }
 
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
-        Box::pin(self.site.own_keys())
+        Box::pin(self.settings.own_keys())
     }
 
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
+        Box::pin(async { self.settings.rules.as_ref()?.unapplied().await })
     }
 
     fn reload_providers(&self) {
@@ -114,11 +114,11 @@ impl PreflightPort for PreflightChecker {
     }
 
     fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
-        self.site.keys_in(snapshot)
+        self.settings.keys_in(snapshot)
     }
 
     fn decider(&self) -> Decider {
-        match (&self.site.rules, &self.programs.helper) {
+        match (&self.settings.rules, &self.programs.helper) {
             (None, None) => Decider::Helper,
             (None, Some(helper)) => Decider::HelperWithDryRuns(helper.dry_runs_at_once()),
             (Some(rules), _) if rules.looks_up_over_http() => Decider::RulesOverHttp,
@@ -136,12 +136,12 @@ impl PreflightPort for PreflightChecker {
 
     fn refresh_inputs_version(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
-            let reload_count = match &self.site.rules {
+            let reload_count = match &self.settings.rules {
                 Some(rules) => rules.reload_count().await,
                 None => 0,
             };
 
-            let networks = self.site.network.monitored();
+            let networks = self.settings.network.monitored();
             let identities: Vec<_> =
                 networks.map(|network| (network.client_identity(), network.current().trust)).collect();
             format!("{reload_count} {identities:?}")
@@ -150,7 +150,7 @@ impl PreflightPort for PreflightChecker {
 
     fn needs_facts(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let decides_by_facts = match &self.site.rules {
+            let decides_by_facts = match &self.settings.rules {
                 Some(rules) => rules.pin().await.reads_facts,
                 None => self.programs.helper.is_some(),
             };

@@ -202,12 +202,12 @@ impl Routes {
 
 /// The brokers that a provisioning.jwt names. Choria prefers the list, `chu`, to the SRV domain, `chsrv`.
 pub(super) fn brokers_of(claims: &ProvisioningClaims) -> Servers {
-    if claims.chu.is_empty() && !claims.chsrv.is_empty() {
+    if claims.brokers.is_empty() && !claims.srv_domain.is_empty() {
         let services = vec![SERVICE.to_owned()];
-        return Servers::Srv { domain: claims.chsrv.clone(), services, fallback: Vec::new() };
+        return Servers::Srv { domain: claims.srv_domain.clone(), services, fallback: Vec::new() };
     }
 
-    Servers::List(claims.chu.split(',').filter_map(address_without_credentials).collect())
+    Servers::List(claims.brokers.split(',').filter_map(address_without_credentials).collect())
 }
 
 /// Parses a broker URL, and drops any user name and password in it.

@@ -6,8 +6,6 @@
 //!
 //! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
 //! of a server whose credentials are about to expire.
-//!
-//! `Pace` is computed for one decision, whereas `RenewalPace` is the history that is kept between decisions.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -172,7 +170,7 @@ impl Pace {
 
 /// The history of recent renewals, from which slow start and the backoffs are computed.
 #[derive(Debug, Default)]
-pub(crate) struct RenewalPace {
+pub(crate) struct PaceHistory {
     results: ProvisioningResults,
     /// The diffs with which a server has come back, by revision.
     working_diffs: WorkingDiffs,
@@ -187,7 +185,7 @@ pub(crate) struct RenewalPace {
     broken: HashSet<Identity>,
 }
 
-impl RenewalPace {
+impl PaceHistory {
     /// Sets the result of a server's renewal when its record changes. `None` means that the record has no such result
     /// any more, or was deleted. That removes the earlier result, unless it is a success.
     pub(crate) fn set(&mut self, host: &Identity, result: Option<ProvisioningResult>) {

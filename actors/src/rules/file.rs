@@ -19,7 +19,7 @@ use quartermaster_providers::steps::StepTemplate;
 use serde_json::Value as Json;
 
 use super::evaluate::refers_to;
-use super::lookup::{LookupKeys, RowLookup};
+use super::lookup::{LookupSettings, RowLookup};
 use super::table::CellAudit;
 use super::text::read_text;
 use super::{RulesSources, TrackedFiles, fleet, typos};
@@ -167,7 +167,7 @@ impl RuleSet {
         check_keys_and_preserve_text(&mut root, &text, path, faults);
 
         let mut map = Map::open("", root, faults)?;
-        let mut lookup: Option<LookupKeys> = map.read("lookup");
+        let mut lookup: Option<LookupSettings> = map.read("lookup");
         let all: ReplyKeys = map.read("all").unwrap_or_default();
         let rule_keys: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
         map.close();

@@ -3,9 +3,6 @@
 //! The rules are evaluated for every row of their inventory file. The row is known, and so is the server's name if
 //! rows are looked up by name. What a server reports (`server`) and what admission knows (`machine`) are unknown. A
 //! failure is therefore only an error if it can't depend on those, and a warning otherwise.
-//!
-//! A row's *key* is the value by which it is looked up. A rule's `key` is its place in the rules file, at which its
-//! problems are reported.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -58,7 +55,7 @@ pub fn validate_rules(path: &Path) -> (Option<RowCounts>, Faults) {
     (counts, faults)
 }
 
-/// The problems of all rows, by key in the rules file, severity and text. Rows with the same problem are reported
+/// The problems of all rows, by path in the rules file, severity and text. Rows with the same problem are reported
 /// together.
 #[derive(Default)]
 struct RowProblems<'r>(BTreeMap<(&'r str, Severity, String), AffectedRows>);
@@ -69,19 +66,19 @@ struct AffectedRows {
 }
 
 impl<'r> RowProblems<'r> {
-    fn add(&mut self, key: &'r str, severity: Severity, problem: String, row: &str) {
+    fn add(&mut self, rule_path: &'r str, severity: Severity, problem: String, row: &str) {
         let new = || AffectedRows { first: escape_bounded(row, MAX_KEY), count: 0 };
-        self.0.entry((key, severity, problem)).or_insert_with(new).count += 1;
+        self.0.entry((rule_path, severity, problem)).or_insert_with(new).count += 1;
     }
 
     fn report(self, faults: &mut Faults) {
-        for ((key, severity, problem), AffectedRows { first, count }) in self.0 {
+        for ((rule_path, severity, problem), AffectedRows { first, count }) in self.0 {
             let rows = match count {
                 1 => first,
                 _ => format!("{first} and {} more", count - 1),
             };
             let effect = if severity == Severity::Error { "fails" } else { "may fail" };
-            faults.about(severity, key, format!("provisioning {effect} for {rows}: {problem}"), "");
+            faults.about(severity, rule_path, format!("provisioning {effect} for {rows}: {problem}"), "");
         }
     }
 }
@@ -107,8 +104,8 @@ impl RuleSet {
         let mut problems = RowProblems::default();
         scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(false.into()));
 
-        for (key, row) in lookup.rows()? {
-            let name = match lookup.name_of(&key).map(|name| Identity::parse(&name)) {
+        for (row_key, row) in lookup.rows()? {
+            let name = match lookup.name_of(&row_key).map(|name| Identity::parse(&name)) {
                 Some(Err(_)) => {
                     counts.skipped += 1;
                     continue;
@@ -120,13 +117,14 @@ impl RuleSet {
                 Ok(row) => {
                     scope.roots.insert("row".to_owned(), PartialValue::Known(row));
                     scope.roots.insert("server".to_owned(), server_named(name.as_ref()));
-                    let shown = name.as_ref().map_or(key.as_str(), Identity::as_str);
-                    let report = |key, severity, problem| problems.add(key, severity, problem, shown);
+                    let shown = name.as_ref().map_or(row_key.as_str(), Identity::as_str);
+                    let report =
+                        |rule_path, severity, problem| problems.add(rule_path, severity, problem, shown);
                     counts.add(self.validate_row(name.as_ref(), &scope, report));
                 }
                 Err(defect) => {
                     counts.failed += 1;
-                    problems.add("lookup.file", Severity::Error, defect.to_string(), &key);
+                    problems.add("lookup.file", Severity::Error, defect.to_string(), &row_key);
                 }
             }
         }

@@ -69,7 +69,7 @@ struct DuePing {
     /// The name in the server's record.
     host: Identity,
     /// The name under which the server answers once it is in service. Its configuration may have renamed it.
-    running: Identity,
+    running_name: Identity,
     /// The record's version, which every event raises.
     version: i64,
     phase: RecordPhase,
@@ -330,12 +330,12 @@ impl FleetScanner {
 
     /// Schedules a ping if the server is awaited and we have a fleet connection. Returns whether some instance will
     /// ping it.
-    fn schedule_ping(&self, state: &mut TrackerState, running: &Identity) -> bool {
+    fn schedule_ping(&self, state: &mut TrackerState, running_name: &Identity) -> bool {
         if !self.store.has_fleet_connection() {
             return false;
         }
 
-        let host = state.records.recorded_name(running).clone();
+        let host = state.records.recorded_name(running_name).clone();
         let Some(record) = state.records.get(&host) else { return false };
         let is_own_provisioning = self.store.is_own_provisioning(record);
         let phase = record.phase();
@@ -420,7 +420,7 @@ impl FleetScanner {
                 pinged.insert(open);
                 due.push(DuePing {
                     host: host.clone(),
-                    running: record.serves_as.as_ref().unwrap_or(host).clone(),
+                    running_name: record.serves_as.as_ref().unwrap_or(host).clone(),
                     version: record.version,
                     phase: record.phase(),
                 });
@@ -607,11 +607,11 @@ impl FleetScanner {
 /// Pings a server. If it is expected in provisioning mode, it is pinged there first, because discovery doesn't run
 /// during a pause. A renamed server may be there under either name.
 async fn locate(store: &ServerStore, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
-    let DuePing { host, running, version, phase } = ping;
+    let DuePing { host, running_name, version, phase } = ping;
 
     if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
-        let former_name = (host != running).then_some(host);
-        for name in std::iter::once(running).chain(former_name) {
+        let former_name = (host != running_name).then_some(host);
+        for name in std::iter::once(running_name).chain(former_name) {
             match servers.ping_in_provisioning_mode(name).await {
                 PingResult::Answered { .. } => return ServerLocation::Waiting(name.clone()),
                 PingResult::Unknown => return ServerLocation::Running(PingResult::Unknown),
@@ -625,5 +625,5 @@ async fn locate(store: &ServerStore, servers: &dyn RunningServers, ping: &DuePin
     if has_changed {
         return ServerLocation::Running(PingResult::Unknown);
     }
-    ServerLocation::Running(store.ping(running).await)
+    ServerLocation::Running(store.ping(running_name).await)
 }

@@ -167,10 +167,10 @@ impl FleetScanner {
     ///
     /// [`Self::check_duplicate`] skips reprovisioned servers, because they keep running for a few seconds.
     pub(crate) async fn original_still_runs(&self, host: &Identity) -> bool {
-        let running = self.store.lock().records.running_name(host);
+        let running_name = self.store.lock().records.running_name(host);
 
         self.store.has_fleet_connection()
-            && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
+            && matches!(self.ping_owner(&running_name).await, PingResult::Answered { .. })
     }
 
     /// Pings the name as a running server, and on an answer starts `report_if_duplicate` in the background.
@@ -182,10 +182,10 @@ impl FleetScanner {
         host: Identity,
         version: Option<i64>,
     ) -> PingResult {
-        let running = self.store.lock().records.running_name(&host);
-        let mut original = self.ping_owner(&running).await;
+        let running_name = self.store.lock().records.running_name(&host);
+        let mut original = self.ping_owner(&running_name).await;
         if version.is_some() && matches!(original, PingResult::Silent) {
-            original = self.ping_owner(&running).await;
+            original = self.ping_owner(&running_name).await;
         }
 
         if matches!(original, PingResult::Answered { .. }) {
@@ -196,15 +196,15 @@ impl FleetScanner {
 
     /// Pings the current owner of a name. A reply that may come from a former owner counts as silence, or the
     /// rightful machine would be mistaken for a duplicate.
-    pub(crate) async fn ping_owner(&self, running: &Identity) -> PingResult {
-        if self.store.is_vacant(running) {
+    pub(crate) async fn ping_owner(&self, running_name: &Identity) -> PingResult {
+        if self.store.is_vacant(running_name) {
             return PingResult::Silent;
         }
 
-        match self.store.ping(running).await {
+        match self.store.ping(running_name).await {
             // The ping has reached all machines with this name. Only the age of the token that signs a reply can then
             // show that it is from the current owner, and this reply has no token.
-            PingResult::Answered { token: None, .. } if self.former_owners_may_answer(running) => {
+            PingResult::Answered { token: None, .. } if self.former_owners_may_answer(running_name) => {
                 PingResult::Silent
             }
             result => result,
@@ -213,8 +213,8 @@ impl FleetScanner {
 
     /// Whether former owners of this name may also answer its pings, because no mark in its facts tells the owner
     /// apart.
-    fn former_owners_may_answer(&self, running: &Identity) -> bool {
-        self.store.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
+    fn former_owners_may_answer(&self, running_name: &Identity) -> bool {
+        self.store.addressee(running_name).is_some_and(|addressee| addressee.mark.is_none())
     }
 
     /// Reports a duplicate if a name that has answered as a running server also answers in provisioning mode.
@@ -251,9 +251,9 @@ impl FleetScanner {
     /// Shuts down the duplicate of this name. Returns false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let running = self.store.lock().records.running_name(host);
+        let running_name = self.store.lock().records.running_name(host);
         let (original, duplicate) =
-            tokio::join!(self.store.ping(&running), servers.ping_in_provisioning_mode(host));
+            tokio::join!(self.store.ping(&running_name), servers.ping_in_provisioning_mode(host));
 
         // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
         let is_in_renewal = self.store.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);

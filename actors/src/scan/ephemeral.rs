@@ -98,8 +98,8 @@ impl FleetScanner {
 
     /// Pings the machine, and returns whether it is certainly silent. Any other result resets its period of silence.
     async fn ping_and_track_silence(&self, name: &Identity) -> bool {
-        let running = self.store.lock().records.running_name(name);
-        let result = self.store.ping(&running).await;
+        let running_name = self.store.lock().records.running_name(name);
+        let result = self.store.ping(&running_name).await;
 
         let state = &mut *self.store.lock_mut();
         let phase = state.records.phase(state.records.recorded_name(name));

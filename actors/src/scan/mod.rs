@@ -8,9 +8,6 @@
 //! direct ping too. After startup or a reconnect, the next scan is brought forward to the time when that interval
 //! ends for a server that was already silent.
 //!
-//! A server's configuration can rename it. In this module, `host` is the name in its record, and `running` is the
-//! name under which it answers.
-//!
 //! The submodules add methods to `FleetScanner`:
 //!
 //! - `confirm` pings single servers after their provisioning, until they are in service.
@@ -87,7 +84,8 @@ pub enum ScanError {
 /// A server that has been silent long enough to be absent.
 pub(crate) struct MissingServer {
     host: Identity,
-    running: Identity,
+    /// Differs from `host` if the server's configuration has renamed it.
+    running_name: Identity,
 }
 
 /// What is left to follow up after the replies to a scan have been applied to the records.
@@ -247,7 +245,7 @@ impl FleetScanner {
         let ScanSummary { missing, coverage, mut quiet } = self.scan_and_update_records(scope).await?;
 
         let ping = async |server: MissingServer| {
-            let result = self.store.ping(&server.running).await;
+            let result = self.store.ping(&server.running_name).await;
             (server.host, result)
         };
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
@@ -426,7 +424,7 @@ impl FleetScanner {
                     if began.since(since) >= self.store.scan_interval() {
                         missing.push(MissingServer {
                             host: host.clone(),
-                            running: state.records.running_name(host),
+                            running_name: state.records.running_name(host),
                         });
                     }
                 }

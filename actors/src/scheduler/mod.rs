@@ -214,7 +214,7 @@ impl Scheduler {
         }
         // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
         if state.admits() {
-            return roster.admit(now);
+            return roster.start_next(now);
         }
 
         // A pause must not leave a server between `configure` and its restart, so such attempts still start.

@@ -21,7 +21,7 @@ use crate::model::PreflightReason;
 use crate::model::network::{NetworkName, Placement};
 use crate::preflight::forecast::cache::PreflightResults;
 use crate::renewal::authorization_schedule::AuthorizationSchedule;
-use crate::renewal::pace::RenewalPace;
+use crate::renewal::pace::PaceHistory;
 use crate::renewal::schedule::RenewalSchedule;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
@@ -56,7 +56,7 @@ pub(crate) struct RecordTable {
     /// For each revision: the results of its new servers, and how many servers may be unconfirmed at once.
     pub(crate) canary_limits: CanaryLimits,
     /// The results of recent renewals, for slow start and the backoffs.
-    pub(crate) pace: RenewalPace,
+    pub(crate) pace: PaceHistory,
     /// When each server is renewed.
     pub(crate) schedule: RenewalSchedule,
     /// The latest preflight check of each server, which predicts what reprovisioning would lead to.

@@ -43,7 +43,8 @@ impl ServerSnapshot {
             return self.sent.has_setting(FACT_FILES);
         };
 
-        let in_token = parse_provisioning(&self.provisioning_jwt).map_or_default(|claims| claims.chf.clone());
+        let in_token =
+            parse_provisioning(&self.provisioning_jwt).map_or_default(|claims| claims.facts_files.clone());
         paths(configured).any(|file| !paths(&in_token).any(|known| known == file))
     }
 
@@ -71,7 +72,7 @@ impl ServerSnapshot {
 
     fn decrypt_facts(&self, facts: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let key = Zeroizing::new(STANDARD_NO_PAD.decode(self.facts_key.as_ref()?).ok()?);
-        Seal::new(&key)?.open_bytes(LABEL, facts)
+        Seal::new(&key)?.decrypt_bytes(LABEL, facts)
     }
 
     /// Moves the facts out of the snapshot. `None` if they are too large; the snapshot loses them in that case too.
@@ -80,7 +81,7 @@ impl ServerSnapshot {
         self.drop_facts();
 
         let key = Seal::make_key()?;
-        let sealed = Seal::new(&key)?.close_bytes(LABEL, &compressed?)?;
+        let sealed = Seal::new(&key)?.encrypt_bytes(LABEL, &compressed?)?;
         self.facts_key = Some(STANDARD_NO_PAD.encode(&key));
         Some(sealed.into())
     }

@@ -37,7 +37,7 @@ fn parse_deployment_keys(text: Option<&str>) -> Vec<String> {
 fn try_keys<T>(own: &Seal, deployment_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
     let with_deployment_key = |text: &String| {
         let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
-        let key = own.open_bytes(DEPLOYMENT_KEY_LABEL, &encrypted)?;
+        let key = own.decrypt_bytes(DEPLOYMENT_KEY_LABEL, &encrypted)?;
         open(&Seal::new(&key)?)
     };
     deployment_keys.iter().find_map(with_deployment_key).or_else(|| open(own))
@@ -117,7 +117,7 @@ impl JournalHandle {
         }
 
         let deployment_key = keys.deployment_key_of(host, snapshot);
-        let Some(encrypted) = deployment_key.and_then(|key| own.close_bytes(DEPLOYMENT_KEY_LABEL, key))
+        let Some(encrypted) = deployment_key.and_then(|key| own.encrypt_bytes(DEPLOYMENT_KEY_LABEL, key))
         else {
             return false;
         };

@@ -298,7 +298,7 @@ impl SnapshotKeys {
 
     /// Encrypts another part of a server's record, which can only be decrypted with the same `label`.
     pub(crate) fn seal_part(&self, label: &str, part: &impl Serialize) -> Option<String> {
-        Some(STANDARD_NO_PAD.encode(self.storage_key()?.close_bytes(label, &compress(part)?)?))
+        Some(STANDARD_NO_PAD.encode(self.storage_key()?.encrypt_bytes(label, &compress(part)?)?))
     }
 
     /// Decrypts the result of `seal_part`. `None` if it is too large or damaged, or no key fits.
@@ -307,7 +307,7 @@ impl SnapshotKeys {
             return None;
         }
         let encrypted = STANDARD_NO_PAD.decode(sealed).ok()?;
-        decompress(&self.all().find_map(|key| key.open_bytes(label, &encrypted))?)
+        decompress(&self.all().find_map(|key| key.decrypt_bytes(label, &encrypted))?)
     }
 
     /// All keys to try for decryption, with the likeliest first.
@@ -393,7 +393,7 @@ fn label(host: &Identity) -> String {
 
 /// `None` if the result exceeds `MAX_SEALED` in Base64.
 fn encrypt(key: &Seal, host: &Identity, compressed: &[u8]) -> Option<SealedSnapshot> {
-    let bytes = key.close_bytes(&label(host), compressed)?;
+    let bytes = key.encrypt_bytes(&label(host), compressed)?;
     (encoded_size(&bytes) <= MAX_SEALED).then(|| SealedSnapshot::from_bytes(bytes.into()))
 }
 
@@ -402,7 +402,7 @@ fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroi
         return None;
     }
 
-    key.open_bytes(&label(host), sealed.bytes()?)
+    key.decrypt_bytes(&label(host), sealed.bytes()?)
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ impl SimulatedFleet {
         ExitNotice::new(ChildId { name, generation: self.lives }, self.owner.clone().recipient())
     }
 
-    /// Puts a new scheduler into the slot, like the overseer after the old one has ended.
+    /// Puts a new scheduler into the slot, like the supervisor after the old one has ended.
     fn start_keeper(&mut self) {
         let notice = self.notice("fleet");
         self.slot.set(Scheduler::new(self.settings.clone(), notice).start());

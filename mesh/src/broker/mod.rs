@@ -202,11 +202,11 @@ impl BrokerConnection {
         servers: &str,
         account: Account,
         credentials: Credentials,
-        is_retried: bool,
+        retries_in_background: bool,
     ) -> Result<Self, ConnectError> {
         let settings = ConnectionSettings { servers: servers.to_owned(), account, credentials: None };
         let (_, renewed) = watch::channel(credentials);
-        Self::start(settings, Some(renewed), is_retried).await
+        Self::start(settings, Some(renewed), retries_in_background).await
     }
 
     /// If `renewed` is given, its current value is used for each connection instead of the file in
@@ -214,7 +214,7 @@ impl BrokerConnection {
     pub(crate) async fn start(
         settings: ConnectionSettings,
         renewed: Option<watch::Receiver<Credentials>>,
-        is_retried: bool,
+        retries_in_background: bool,
     ) -> Result<Self, ConnectError> {
         let servers = &settings.servers;
         transport::refuse_websockets(&addresses(servers))?;
@@ -225,7 +225,12 @@ impl BrokerConnection {
         let tls = tls.transpose().map_err(|error| ConnectError::with_source(ConnectErrorKind::Tls, error))?;
 
         let has_credentials = settings.credentials.is_some() || renewed.is_some();
-        if is_retried && has_credentials && tls.is_none() && !wants_tls(servers) && !is_local(servers) {
+        if retries_in_background
+            && has_credentials
+            && tls.is_none()
+            && !wants_tls(servers)
+            && !is_local(servers)
+        {
             tracing::warn!(
                 component = "client",
                 servers,
@@ -251,7 +256,7 @@ impl BrokerConnection {
 
         let timeout_extension = Arc::<timeout_extension::TimeoutExtension>::default();
         let mut options = options(settings, renewed, tls, state, Arc::clone(&timeout_extension));
-        if is_retried {
+        if retries_in_background {
             options = options.retry_on_initial_connect();
         }
 

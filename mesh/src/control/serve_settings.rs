@@ -31,9 +31,11 @@ pub struct ServeSettings {
     /// The public key of the machines' NATS account.
     pub account: String,
     /// The keys that sign machines' JWTs are derived from this one.
-    pub signer: SigningNkey,
+    #[serde(rename = "signer")]
+    pub signing_root: SigningNkey,
     /// The private key of the three JWTs below.
-    pub key: SigningNkey,
+    #[serde(rename = "key")]
+    pub user_key: SigningNkey,
     #[serde(rename = "mesh-login")]
     pub mesh_jwt: String,
     #[serde(rename = "state-login")]
@@ -52,7 +54,7 @@ impl ServeSettings {
 
     /// The credentials for one of the three JWTs.
     pub(crate) fn credentials(&self, jwt: &str) -> Credentials {
-        Credentials::new(&self.key, jwt.to_owned()).trusting(self.broker_ca.as_ref())
+        Credentials::new(&self.user_key, jwt.to_owned()).trusting(self.broker_ca.as_ref())
     }
 
     /// Starts to connect with the system's JWT, if there is one.
@@ -61,14 +63,14 @@ impl ServeSettings {
         Ok(Some(self.connect_account(Account::System, jwt, true).await?))
     }
 
-    /// With `is_retried`, a broker that is unavailable is no error, and is connected to in the background.
+    /// With `retries_in_background`, a broker that is unavailable is no error.
     /// A connected broker whose version is too old is refused.
-    pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
+    pub async fn connect(&self, retries_in_background: bool) -> Result<Connections, MeshError> {
         let mesh = require_supported_broker(
-            self.connect_account(Account::Service, &self.mesh_jwt, is_retried).await?,
+            self.connect_account(Account::Service, &self.mesh_jwt, retries_in_background).await?,
         )?;
         let state = require_supported_broker(
-            self.connect_account(Account::State, &self.state_jwt, is_retried).await?,
+            self.connect_account(Account::State, &self.state_jwt, retries_in_background).await?,
         )?;
         Ok(Connections { mesh, state })
     }
@@ -77,11 +79,12 @@ impl ServeSettings {
         &self,
         account: Account,
         jwt: &str,
-        is_retried: bool,
+        retries_in_background: bool,
     ) -> Result<BrokerConnection, BrokerError> {
         let credentials = self.credentials(jwt);
         let connected =
-            BrokerConnection::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
+            BrokerConnection::connect_as(&self.servers, account.clone(), credentials, retries_in_background)
+                .await;
         connected.map_err(|source| BrokerError::connect(&self.servers, &account, source))
     }
 }

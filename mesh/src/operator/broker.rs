@@ -82,7 +82,7 @@ impl MachineRole {
 
         // The name becomes a part of subjects. Escaped, it can't contain wildcards.
         let claims = json!({"name": esc(node), "sub": key, "iat": now, "exp": now + seconds, "nats": nats});
-        jwt(&self.key(&service.signer, epoch), KeyPairType::Account, claims)
+        jwt(&self.key(&service.signing_root, epoch), KeyPairType::Account, claims)
     }
 
     /// The account's entry for this role's signing key. The broker fills in the name of the user.
@@ -217,12 +217,12 @@ impl OwnBrokerSite {
             trust: self.settings.trust.clone(),
             replicas: self.settings.replicas,
             account: self.account_id("mesh"),
-            signer: self.generation_key("scopes"),
+            signing_root: self.generation_key("scopes"),
             mesh_jwt: jwt("mesh", Account::Service),
             state_jwt: jwt("state", Account::State),
             // Not signed with a key of the generation, which a restored broker may not know.
             system_jwt: Some(self.sign_user_jwt("system", &Account::System, key.public(), Value::Null)),
-            key,
+            user_key: key,
             broker_ca: self.ca.clone(),
         }
     }

@@ -232,7 +232,7 @@ impl Peers {
         let inbox = inbox();
 
         // The broker can refuse the ping, the subscription to it, and the reply.
-        if self.link.condition().refused.contains(&subject) {
+        if self.link.condition().denied_subscriptions.contains(&subject) {
             return self.note_refusal();
         }
         tokio::select! {

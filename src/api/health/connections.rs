@@ -42,8 +42,8 @@ impl BrokerConnections {
     /// Reports a refused subscription. Only those to replies and announcements are a problem, because a broker that
     /// was set up for Choria Provisioner or an earlier release need not allow more.
     fn subscriptions(&self, connection: &str, condition: &LinkCondition) -> Option<HealthProblem> {
-        let refused = &condition.refused;
-        let needed = refused.get(&condition.replies).or_else(|| refused.get(&self.announcements));
+        let refused = &condition.denied_subscriptions;
+        let needed = refused.get(&condition.reply_subject).or_else(|| refused.get(&self.announcements));
         let subject = needed.or_else(|| refused.first())?;
 
         let summary = format!("the broker refuses the subscription to `{subject}`");

@@ -268,7 +268,7 @@ fn examine_helper_as(
     let may_switch_user = capabilities(None).is_ok_and(|sets| sets.effective.contains(needed));
     if may_switch_user {
         // The check runs as that user, without capabilities.
-        let checked = account.act(CapabilitySet::empty(), || examine_helper(config, search_path, faults));
+        let checked = account.run_as(CapabilitySet::empty(), || examine_helper(config, search_path, faults));
         if checked.is_ok() {
             return;
         }

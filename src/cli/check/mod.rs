@@ -186,7 +186,7 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
         return Ok(inspect(args, &system, None));
     };
 
-    let report = service.account.act(service.capabilities, || {
+    let report = service.account.run_as(service.capabilities, || {
         let system = SystemContext { env: &service.environment, ..environment::system_context() };
         inspect(args, &system, Some(&service))
     });

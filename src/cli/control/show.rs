@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use super::{admission, hosts, reprovision, status};
 use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::api::{
-    ChangeReport, ConfigReply, ForgetPreview, HealthSummary, HostReport, HostsReport, InvitationsReport,
-    RemovedReport, StatusReply, retry_summary, servers,
+    ChangeReport, ConfigReply, HealthSummary, HostReport, HostsReport, InvitationsReport, RemovedReport,
+    SelectedHosts, StatusReply, retry_summary, servers,
 };
 
 /// All replies as one JSON object, for scripts.
@@ -173,7 +173,7 @@ fn forget_text(replies: &InstanceReplies) -> String {
 }
 
 /// The servers that were removed. `None` if it is only the server that the command names.
-fn removed_beyond_named(report: ChangeReport) -> Option<ForgetPreview> {
+fn removed_beyond_named(report: ChangeReport) -> Option<SelectedHosts> {
     report.removed.filter(|removed| removed.names.iter().any(|name| Some(name) != report.host.as_ref()))
 }
 
@@ -181,15 +181,15 @@ fn removed_beyond_named(report: ChangeReport) -> Option<ForgetPreview> {
 fn selected_servers(
     replies: &InstanceReplies,
     title: &str,
-    member: fn(ChangeReport) -> Option<ForgetPreview>,
+    field: fn(ChangeReport) -> Option<SelectedHosts>,
 ) -> Option<String> {
-    let mut previews = readable(replies).filter_map(member);
-    let mut all = previews.next()?;
-    for other in previews {
+    let mut selections = readable(replies).filter_map(field);
+    let mut all = selections.next()?;
+    for other in selections {
         all.join(other);
     }
 
-    let ForgetPreview { hosts, names } = all;
+    let SelectedHosts { hosts, names } = all;
     let is_truncated = names.len() < hosts;
     // Truncated lists of several instances may overlap, so the exact number is unknown.
     let bound = if is_truncated && replies.replies.len() > 1 { "at least " } else { "" };
@@ -205,11 +205,11 @@ fn selected_servers(
 /// What one instance has done for a command, and its state afterwards.
 fn change_text(report: &ChangeReport) -> String {
     let instance = &report.instance;
-    let says = &report.run_state.says;
+    let run_state = &report.run_state.text;
     let warning =
         report.warning.as_ref().map_or_default(|warning| format!("{instance}: warning: {warning}\n"));
     // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
-    let waits = if report.run_state.is_working() { String::new() } else { format!("; now {says}") };
+    let waits = if report.run_state.is_working() { String::new() } else { format!("; now {run_state}") };
 
     if let Some(receipt) = &report.reprovision {
         return format!("{instance}: {}{warning}", reprovision::plan(receipt, &waits));
@@ -230,7 +230,7 @@ fn change_text(report: &ChangeReport) -> String {
         many => format!("; {many} servers in progress"),
     };
 
-    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.operation)
+    format!("{instance}: {}{host}: {done}; now {run_state}{in_flight}\n{warning}", report.operation)
 }
 
 /// The label of a fix. Piped output keeps the label that scripts may search for.

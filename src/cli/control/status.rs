@@ -231,7 +231,7 @@ fn instance_lines(StatusReply { status, overview, .. }: &StatusReply) -> String 
 
     // The remaining lines only appear if they have something to report.
     if !status.run_state.is_working() {
-        lines.push(status.run_state.says.clone());
+        lines.push(status.run_state.text.clone());
     }
     lines.extend(status.ready.reasons.iter().cloned());
     let warnings = status.warnings.iter().filter(|warning| !status.ready.reasons.contains(warning));

@@ -393,7 +393,7 @@ impl RunRecord {
                 }
 
                 let text = Zeroizing::new(part.to_json());
-                let sealed = self.key.as_ref().and_then(|key| key.close(&self.run, &text));
+                let sealed = self.key.as_ref().and_then(|key| key.encrypt(&self.run, &text));
                 // Without a key, the value is lost.
                 let sealed = sealed.map_or(Value::Null, |bytes| STANDARD.encode(bytes).into());
                 [(SEALED, sealed)].into_iter().collect()
@@ -438,7 +438,7 @@ impl RunRecord {
     /// Decrypts one value, and masks it from now on.
     fn decrypt(&self, sealed: &Value) -> Option<Value> {
         let bytes = STANDARD.decode(sealed.as_str()?).ok()?;
-        let text = self.key.as_ref()?.open(&self.run, &bytes)?;
+        let text = self.key.as_ref()?.decrypt(&self.run, &bytes)?;
         let value = Value::from_json(&text, &LIMITS).ok()?;
 
         self.secrets.add([&value]);

@@ -46,8 +46,8 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
 
     site.shared.facts = facts_files_in_service(FACTS_FILES);
     match &args.jwt {
-        Some(file) => adopt_image_token(args, file, site)?,
-        None => create_image_secrets(site)?,
+        Some(file) => adopt_provisioning_jwt(args, file, site)?,
+        None => create_provisioning_secrets(site)?,
     }
 
     site.shared.system_password = random_password()?;
@@ -96,18 +96,18 @@ fn only_certificates(pem: &str) -> Option<String> {
 
 /// Chooses the key that signs a new provisioning.jwt, and the secret token in it. A network with certificates
 /// has no issuer, so it gets a key for this alone.
-fn create_image_secrets(site: &mut Site) -> Result<(), SiteError> {
+fn create_provisioning_secrets(site: &mut Site) -> Result<(), SiteError> {
     let key = match site.shared.issuer {
         Some(issuer) => issuer,
         None => keys::create_seed("offline/image", &mut site.files)?.ed25519_public().unwrap_or_default(),
     };
-    site.shared.image_key = hex::encode(key);
+    site.shared.provisioning_jwt_key = hex::encode(key);
     site.shared.token = random_password()?;
     Ok(())
 }
 
 /// Reads the certificate or the public key that verifies provisioning.jwt.
-fn read_image_key(file: &Path) -> Result<String, SiteError> {
+fn read_provisioning_jwt_key(file: &Path) -> Result<String, SiteError> {
     let text = read_lossy(file)?;
     match only_certificates(&text) {
         Some(certificates) => Ok(certificates),
@@ -119,20 +119,19 @@ fn read_image_key(file: &Path) -> Result<String, SiteError> {
 }
 
 /// Takes the token, the key and the facts files from the provisioning.jwt of existing machine images.
-fn adopt_image_token(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
-    site.shared.image_key = match &args.jwt_cert {
-        Some(file) => read_image_key(file)?,
+fn adopt_provisioning_jwt(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
+    site.shared.provisioning_jwt_key = match &args.jwt_cert {
+        Some(file) => read_provisioning_jwt_key(file)?,
         None => site.shared.issuer.map_or_default(hex::encode),
     };
 
     let jwt = read(file)?;
-    let claims = VerifyKey::from_text(&site.shared.image_key)
+    let claims = VerifyKey::from_text(&site.shared.provisioning_jwt_key)
         .and_then(|key| verify_provisioning(jwt.trim(), &key, clock::now()))
         .map_err(|error| unusable(file, causes(&error)))?;
 
-    // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission needs the
-    // host key attestation in evidence.json.
-    let reports_attestation = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
+    // Admission needs the host key attestation in evidence.json.
+    let reports_attestation = claims.facts_files.split(':').any(|name| name.ends_with("/evidence.json"));
     if args.admission && !reports_attestation {
         return Err(unusable(
             file,
@@ -143,11 +142,11 @@ fn adopt_image_token(args: &InitArgs, file: &Path, site: &mut Site) -> Result<()
         ));
     }
 
-    if let Some(facts) = facts_files_in_service(&claims.chf) {
+    if let Some(facts) = facts_files_in_service(&claims.facts_files) {
         site.shared.facts = Some(facts);
     }
-    site.shared.token = Zeroizing::new(claims.cht);
-    site.shared.has_foreign_image = true;
+    site.shared.token = Zeroizing::new(claims.token);
+    site.shared.has_foreign_provisioning_jwt = true;
     Ok(())
 }
 

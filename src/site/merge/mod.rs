@@ -1,8 +1,6 @@
 //! Three-way merges: applies what has changed between two generated texts to the operator's edited copy.
 //!
-//! `base` is what was generated the last time, `edited` is the file on disk, and `new` is what is generated
-//! now. Configurations are merged by key, because a merge by line takes changes of adjacent keys for a
-//! conflict.
+//! Configurations are merged by key, because a merge by line takes changes of adjacent keys for a conflict.
 
 pub(crate) mod settings;
 pub(crate) mod yaml;
@@ -32,8 +30,8 @@ pub(super) enum Side {
 }
 
 impl Side {
-    pub(super) fn choose<T>(self, edited: T, new: T) -> T {
-        if self == Self::Edited { edited } else { new }
+    pub(super) fn choose<T>(self, edited: T, new_generated: T) -> T {
+        if self == Self::Edited { edited } else { new_generated }
     }
 }
 
@@ -83,8 +81,15 @@ impl<'a> Conflicts<'a> {
     }
 
     /// Merges one file, and notes its conflicts.
-    pub(super) fn merge(&mut self, name: &str, base: &str, edited: &str, new: &str) -> Zeroizing<String> {
-        let merged = merge(name, base, edited, new, self.winner(name).unwrap_or(Side::Edited));
+    pub(super) fn merge(
+        &mut self,
+        name: &str,
+        old_generated: &str,
+        edited: &str,
+        new_generated: &str,
+    ) -> Zeroizing<String> {
+        let merged =
+            merge(name, old_generated, edited, new_generated, self.winner(name).unwrap_or(Side::Edited));
         for conflict in &merged.conflicts {
             self.add(name, conflict);
         }
@@ -100,26 +105,33 @@ impl<'a> Conflicts<'a> {
 }
 
 /// Merges the three versions of a file. The ending of `name` tells the format.
-pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Side) -> Merged {
-    if base == new || edited == new {
+pub(super) fn merge(
+    name: &str,
+    old_generated: &str,
+    edited: &str,
+    new_generated: &str,
+    winner: Side,
+) -> Merged {
+    if old_generated == new_generated || edited == new_generated {
         return Merged::clean(edited);
     }
-    if edited == base {
-        return Merged::clean(new);
+    if edited == old_generated {
+        return Merged::clean(new_generated);
     }
 
     // The merge works on Unix line breaks, and the result gets those of the operator's file.
     let has_crlf = edited.contains("\r\n");
-    let [base, edited, new] = [base, edited, new].map(|text| Zeroizing::new(join(text.lines())));
+    let [old_generated, edited, new_generated] =
+        [old_generated, edited, new_generated].map(|text| Zeroizing::new(join(text.lines())));
 
     let mut merged = match name.rsplit('.').next() {
-        Some("yaml" | "yml") => yaml::merge(&base, &edited, &new, winner),
-        Some("cfg" | "conf") => settings::merge(&base, &edited, &new, winner),
-        Some("pem") => merge_certificates(&base, &edited, &new),
-        _ => match diffy::merge(&base, &edited, &new) {
+        Some("yaml" | "yml") => yaml::merge(&old_generated, &edited, &new_generated, winner),
+        Some("cfg" | "conf") => settings::merge(&old_generated, &edited, &new_generated, winner),
+        Some("pem") => merge_certificates(&old_generated, &edited, &new_generated),
+        _ => match diffy::merge(&old_generated, &edited, &new_generated) {
             Ok(text) => Merged::clean(text),
             Err(_) => whole_file_conflict(
-                winner.choose(&edited, &new),
+                winner.choose(&edited, &new_generated),
                 "you have edited lines that this change also modifies",
             ),
         },
@@ -140,14 +152,14 @@ fn whole_file_conflict(text: &str, why: &str) -> Merged {
 }
 
 /// Keeps the roots that the operator has added.
-fn merge_certificates(base: &str, edited: &str, new: &str) -> Merged {
-    let generated = [blocks(base, CERTIFICATE), blocks(new, CERTIFICATE)].concat();
+fn merge_certificates(old_generated: &str, edited: &str, new_generated: &str) -> Merged {
+    let generated = [blocks(old_generated, CERTIFICATE), blocks(new_generated, CERTIFICATE)].concat();
     let added = blocks(edited, CERTIFICATE).into_iter().filter(|der| !generated.contains(der));
     let added: String = added.map(|der| armour(&der)).collect();
-    Merged::clean(new.to_owned() + &added)
+    Merged::clean(new_generated.to_owned() + &added)
 }
 
-fn describe_conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
+fn describe_conflict(key: &str, edited: Option<&str>, new_generated: Option<&str>) -> String {
     let show = |value: Option<&str>| {
         let Some(value) = value else { return "not set".to_owned() };
         let may_be_secret = ["token", "pass", "secret", "login"].iter().any(|word| key.contains(word));
@@ -160,7 +172,11 @@ fn describe_conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> Stri
         }
         value.to_owned()
     };
-    format!("`{key}` is {} in your edited file, but would be {} after this change", show(edited), show(new))
+    format!(
+        "`{key}` is {} in your edited file, but would be {} after this change",
+        show(edited),
+        show(new_generated)
+    )
 }
 
 /// Joins lines, with a line break after each.

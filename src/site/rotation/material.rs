@@ -84,7 +84,9 @@ pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
 fn why_cannot_rotate(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
     let description = &site.description;
     Ok(match kind {
-        KeyKind::Token if site.shared.has_foreign_image => Some("provisioning.jwt was not created by `init`"),
+        KeyKind::Token if site.shared.has_foreign_provisioning_jwt => {
+            Some("provisioning.jwt was not created by `init`")
+        }
         KeyKind::Signer | KeyKind::Ca if description.vault.is_some() => Some("the signing key is in Vault"),
         KeyKind::Ca if description.joined => Some("the CA and the brokers were not set up by `init`"),
         KeyKind::Signer if description.certificates && !site.authority()?.0.may_delegate() => {

@@ -6,7 +6,7 @@ use quartermaster_common::page::{Text, count, in_url};
 use super::csrf;
 use super::manual::with_code;
 use super::removed::names;
-use crate::api::{ForgetPreview, servers};
+use crate::api::{SelectedHosts, servers};
 use crate::web::confirm::Consequence;
 use crate::web::form::{ChangeForm, RequestedChange};
 use crate::web::sessions::LoginSession;
@@ -61,7 +61,7 @@ pub(in crate::web) fn confirmation(
 /// The words of the heading and the button.
 fn action_and_subject(consequence: &Consequence) -> (&'static str, Html) {
     let one = |host: &str| html! { span.host { (Text(host)) } };
-    let selected = |selected: &ForgetPreview| match selected.names.first() {
+    let selected = |selected: &SelectedHosts| match selected.names.first() {
         Some(host) if selected.hosts == 1 => one(host),
         _ => html! { (servers(selected.hosts)) },
     };
@@ -122,7 +122,7 @@ fn description(consequence: &Consequence) -> Html {
     }
 }
 
-fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Html {
+fn removal(selected: &SelectedHosts, revokes: bool, warning: Option<&str>) -> Html {
     html! {
         p.why { "Quartermaster decommissions " (servers(selected.hosts)) ":" (names(selected)) }
         p {

@@ -154,7 +154,7 @@ pub(super) fn problems(data: &PageData, admin: bool) -> Html {
                     td.many { (count(problem.hosts)) }
                     td.time { (span(problem.since_ms / 1000)) " ago" }
                     td.why { (host_link(problem.example.as_str())) div { (with_code(&advice.detail)) } }
-                    td.why.remedy {
+                    td.why.fix {
                         (fix(&advice.fix))
                         div.actions {
                             a href={ "/hosts?cause=" (in_url(&advice.reason)) } {

@@ -7,14 +7,14 @@ use quartermaster_common::page::{Text, clock, count};
 use super::admission::flag;
 use super::manual::with_code;
 use super::{Part, csrf, part, table_head};
-use crate::api::{ChangeReport, ForgetPreview, RemovedReport, servers};
+use crate::api::{ChangeReport, RemovedReport, SelectedHosts, servers};
 use crate::web::access::Visitor;
 
 pub(super) fn revoke_choice() -> Html {
     flag("revoke", "Remove as", ["decommissioned", "stolen: revoke host key"])
 }
 
-pub(super) fn names(selected: &ForgetPreview) -> Html {
+pub(super) fn names(selected: &SelectedHosts) -> Html {
     html! {
         @for name in &selected.names { " " code { (Text(name)) } }
         @if selected.names.len() < selected.hosts { " …" }

@@ -22,8 +22,8 @@ use tokio::sync::watch;
 
 use super::samples;
 use crate::api::{
-    ApiContext, ApiError, ChangeReport, ForgetPreview, HostReport, HostsReport, Operation, OperationFuture,
-    RequestFields, StatusReport, Via, tests as operate,
+    ApiContext, ApiError, ChangeReport, HostReport, HostsReport, Operation, OperationFuture, RequestFields,
+    SelectedHosts, StatusReport, Via, tests as operate,
 };
 use crate::config::ListenAddress;
 use crate::web::*;
@@ -149,7 +149,7 @@ impl FakeDesk {
         let selected = self.selected.lock().unwrap();
         let names = selected.iter().map(ToString::to_string).collect();
         let preview =
-            fields.contains_key("dry_run").then_some(ForgetPreview { hosts: selected.len(), names });
+            fields.contains_key("dry_run").then_some(SelectedHosts { hosts: selected.len(), names });
         self.changes.lock().unwrap().push((operation.name, fields.into()));
         let StatusReport { instance, run_state, .. } = api.status();
         let operation = operation.name.to_owned();

@@ -127,7 +127,7 @@ impl Machine {
             }
             ServerAction::Leave => drop(self.link.take()),
             ServerAction::ComeBack => {
-                self.connect(&self.settings.network.claims.chu, &self.name, &["provisioning".to_owned()]);
+                self.connect(&self.settings.network.claims.brokers, &self.name, &["provisioning".to_owned()]);
             }
             ServerAction::Serve(serving) => {
                 let urls = match self.server.borrow().configuration().map(BrokerNetwork::of) {

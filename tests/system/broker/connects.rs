@@ -246,12 +246,12 @@ async fn reply_subjects_follow_the_broker() {
     let mut broker = allowing(SHA256).start();
     let link = Link::to(&broker);
     link.ready().await;
-    assert!(link.handle.condition().replies.contains(SHA256));
+    assert!(link.handle.condition().reply_subject.contains(SHA256));
     assert!(!link.said().concat().contains(MD5), "{:?}", link.said());
 
     for digest in [MD5, SHA256] {
         broker.restart_with(allowing(digest));
-        eventually("the other digest", || link.handle.condition().replies.contains(digest)).await;
+        eventually("the other digest", || link.handle.condition().reply_subject.contains(digest)).await;
 
         let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
         assert_eq!(link.call(HOST).await, "pong");

@@ -59,10 +59,15 @@ impl Member {
         let (recorder, log) = Recorder::logged().unwrap();
         let control = ControlHandle::new(state, recorder.clone(), JournalHandle::in_memory());
         let receiver = control.subscribe();
-        let mut settings =
-            ElectorSettings::peer(name, link.handle.clone(), control, LeadingUntil::new(), recorder);
-        settings.scale = 0.1;
-        settings.limit = Duration::from_secs(10);
+        let mut settings = ElectorSettings::like_choria_provisioner(
+            name,
+            link.handle.clone(),
+            control,
+            LeadingUntil::new(),
+            recorder,
+        );
+        settings.delay_factor = 0.1;
+        settings.request_timeout = Duration::from_secs(10);
         let election = ElectionHandle::new(settings);
         let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
         let owned = election.child(RestartPolicy { first, cap, at_once: false });

@@ -61,7 +61,8 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let _old = site
         .servers("old", 3, |settings| settings.faults = FaultPlan::parse("jwt_expired=all").unwrap())
         .await;
-    let _foreign = site.servers("db", 2, |settings| settings.network.claims.cht = "another".to_owned()).await;
+    let _foreign =
+        site.servers("db", 2, |settings| settings.network.claims.token = "another".to_owned()).await;
     let expected = [("helper", 4), ("expired_jwt", 3), ("wrong_token", 2)]
         .map(|(reason, hosts)| (reason.to_owned(), hosts));
     eventually("each has its reason", || problems(&process) == expected).await;

@@ -50,7 +50,7 @@ fn a_configuration_shows_no_secret() {
     unseen("Config", config);
     unseen("Faults", &loaded.faults);
     let network = Network::load(&files.dir).unwrap();
-    assert_eq!(network.claims.cht, SECRET);
+    assert_eq!(network.claims.token, SECRET);
     unseen("ProvisioningClaims", &network.claims);
     unseen("Network", &network);
     let mut vault = VaultSettings::new("provisioner.mcollective".to_owned());

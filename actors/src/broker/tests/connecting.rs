@@ -164,7 +164,7 @@ async fn short_connections_increase_the_backoff() {
 }
 
 #[actix::test]
-async fn a_replaced_instance_closes_its_connection() {
+async fn a_replaced_incarnation_closes_its_connection() {
     tokio::time::pause();
     let rig = Rig::start(|_| {});
     rig.ready().await;

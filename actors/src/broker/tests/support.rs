@@ -82,7 +82,7 @@ impl Rig {
         rig
     }
 
-    /// Starts an instance of the actor, as its supervisor would.
+    /// Starts an incarnation of the actor, as its supervisor would.
     pub(super) fn live(&self) -> actix::Addr<BrokerLink> {
         let child = ChildId { name: "link", generation: 1 };
         let notice = ExitNotice::new(child, self.owner.clone().recipient());

@@ -5,8 +5,7 @@
 //!
 //! Each write names the revision that it replaces (`after`, 0 for a missing key), so only one of several competing
 //! writes succeeds. An instance leads after two successes in a row, because the connection may be lost right after
-//! the first. All delays between attempts are multiplied by `scale`, which is 1 outside of tests. An *attempt* here
-//! is one write of the key, and a *revision* is the key's sequence number in NATS.
+//! the first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +52,7 @@ type NextInput<'a> = LocalBoxFuture<'a, PlanInput>;
 
 /// Takes part in the election until this instance hands over. Every start begins as a candidate.
 pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String> {
-    let ElectorSettings { key, link, control, scale, .. } = &shared.settings;
+    let ElectorSettings { key, link, control, delay_factor, .. } = &shared.settings;
     // An earlier run of this task may have been the leader, but this one has won nothing yet.
     control.lead(false);
 
@@ -61,7 +60,7 @@ pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String>
         Elector { shared: &shared, plan: ElectionPlan::new(), leader: None, has_open_request: false };
     let mut leaving = shared.leaving.subscribe();
     let mut messages = listen(link.watch_client(), vec![key.subject(), offer_subject(key)]);
-    let mut next = due_after(MAX_SPLAY.mul_f64(rand::random::<f64>() * scale));
+    let mut next = due_after(MAX_SPLAY.mul_f64(rand::random::<f64>() * delay_factor));
 
     loop {
         tokio::select! {
@@ -99,7 +98,7 @@ struct Elector<'a> {
 impl<'a> Elector<'a> {
     /// Passes an input to the plan, reports changes of leadership, and returns what to wait for next.
     fn step(&mut self, input: PlanInput) -> NextInput<'a> {
-        let ElectorSettings { key, value, limit, scale, link, control, until, recorder } =
+        let ElectorSettings { key, value, request_timeout, delay_factor, link, control, until, recorder } =
             &self.shared.settings;
 
         let PlanOutput { request, wake, lead } = self.plan.handle(input, Instant::now().into_std());
@@ -118,16 +117,20 @@ impl<'a> Elector<'a> {
 
         self.has_open_request = request.is_some();
         match request {
-            Some(BucketRequest::Open) => link.cas_ttl(key, *limit).map(PlanInput::Opened).boxed_local(),
+            Some(BucketRequest::Open) => {
+                link.cas_ttl(key, *request_timeout).map(PlanInput::Opened).boxed_local()
+            }
             Some(BucketRequest::Write { after }) => {
                 let is_renewal = self.plan.state() != ElectionState::Candidate;
                 recorder.campaigned(is_renewal);
-                link.cas_write(key, value.as_bytes(), after, *limit).map(PlanInput::Written).boxed_local()
+                link.cas_write(key, value.as_bytes(), after, *request_timeout)
+                    .map(PlanInput::Written)
+                    .boxed_local()
             }
             None => {
                 let after = wait_for(wake.unwrap_or(PlanWait::None), rand::random());
                 recorder.campaign_due(after);
-                due_after(after.mul_f64(*scale))
+                due_after(after.mul_f64(*delay_factor))
             }
         }
     }

@@ -47,9 +47,9 @@ pub struct ElectorSettings {
     /// The value we write: our identity.
     pub value: String,
     /// Timeout of one request to the broker.
-    pub limit: Duration,
+    pub request_timeout: Duration,
     /// Factor for all delays between attempts; 1 outside of tests.
-    pub scale: f64,
+    pub delay_factor: f64,
     pub link: LinkHandle,
     /// The run state, which has to reflect whether this instance leads.
     pub control: ControlHandle,
@@ -60,7 +60,7 @@ pub struct ElectorSettings {
 
 impl ElectorSettings {
     /// Settings for the same election that instances of the Choria Provisioner use.
-    pub fn peer(
+    pub fn like_choria_provisioner(
         identity: &str,
         link: LinkHandle,
         control: ControlHandle,
@@ -75,7 +75,16 @@ impl ElectorSettings {
         // A character has up to four bytes.
         let value = identity.chars().take(MAX_VALUE / 4).collect();
 
-        Self { key, value, limit: Duration::from_secs(5), scale: 1.0, link, control, until, recorder }
+        Self {
+            key,
+            value,
+            request_timeout: Duration::from_secs(5),
+            delay_factor: 1.0,
+            link,
+            control,
+            until,
+            recorder,
+        }
     }
 }
 

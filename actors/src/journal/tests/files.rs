@@ -263,14 +263,14 @@ fn a_new_file_takes_the_place_of_whatever_is_there() {
 #[test]
 fn what_was_sealed_opens_with_its_key_and_for_its_host_only() {
     let seal = Seal::new(&Seal::make_key().unwrap()).unwrap();
-    let sealed = seal.close("web1", "secret").unwrap();
+    let sealed = seal.encrypt("web1", "secret").unwrap();
     assert!(!sealed.windows(6).any(|bytes| bytes == b"secret"));
-    assert_eq!(seal.open("web1", &sealed).unwrap().as_str(), "secret");
-    assert!(seal.open("web2", &sealed).is_none());
+    assert_eq!(seal.decrypt("web1", &sealed).unwrap().as_str(), "secret");
+    assert!(seal.decrypt("web2", &sealed).is_none());
     let other = Seal::new(&Seal::make_key().unwrap()).unwrap();
-    assert!(other.open("web1", &sealed).is_none());
-    assert!(seal.open("web1", &sealed[..5]).is_none());
-    assert_ne!(seal.close("web1", "secret").unwrap(), sealed);
+    assert!(other.decrypt("web1", &sealed).is_none());
+    assert!(seal.decrypt("web1", &sealed[..5]).is_none());
+    assert_ne!(seal.encrypt("web1", "secret").unwrap(), sealed);
 }
 
 /// A disk that becomes full.

@@ -115,12 +115,12 @@ fn check_waits(directory: &Path, row: &str) {
                 now,
                 0.5,
             );
-            assert!(roster.admit(now).is_none());
+            assert!(roster.start_next(now).is_none());
             roster.forget_idle(now);
             assert_eq!(roster.counts().undecided, 1);
         }
         assert!(roster.retry(&web1(), now));
-        assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
+        assert_eq!(roster.start_next(now).unwrap().commitment.resume(), Some(Resume::Undo));
     }
     let (journal, _) = start(directory, Instant::now());
     journal.forget(&web1());
@@ -133,7 +133,10 @@ fn check_waits(directory: &Path, row: &str) {
 fn readable_steps_are_undone() {
     for in_attempt in [false, true] {
         let (home, now) = (journal(in_attempt, |_| {}), Instant::now());
-        assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
+        assert_eq!(
+            start(home.path(), now).1.start_next(now).unwrap().commitment.resume(),
+            Some(Resume::Undo)
+        );
     }
 }
 
@@ -178,7 +181,7 @@ fn unreadable_attempt_of_another_server_blocks_nothing() {
     let home =
         journal(false, |rows| drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((2, 0), row).unwrap()));
     let now = Instant::now();
-    assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(start(home.path(), now).1.start_next(now).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]

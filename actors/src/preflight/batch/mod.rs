@@ -45,7 +45,7 @@ const MAX_VERSION: usize = 400;
 
 /// What the preflight checks of several servers have in common, so that it is only computed once.
 pub(super) struct PreflightBatch<'a> {
-    site: &'a PreflightSettings,
+    settings: &'a PreflightSettings,
     programs: &'a ExternalPrograms,
     routes: &'a Routes,
     /// The servers are about to be reprovisioned, so costly checks run too.
@@ -127,15 +127,15 @@ impl CheckedServer<'_> {
 impl<'a> PreflightBatch<'a> {
     /// Pins the current version of the rules, and runs the checks that are the same for all servers.
     pub(super) async fn begin(
-        PreflightChecker { site, programs, routes }: &'a PreflightChecker,
+        PreflightChecker { settings, programs, routes }: &'a PreflightChecker,
         is_before_reprovision: bool,
     ) -> Self {
-        let rules = match &site.rules {
+        let rules = match &settings.rules {
             Some(rules) => Some(rules.pin().await),
             None => None,
         };
         Self {
-            site,
+            settings,
             programs,
             routes,
             is_before_reprovision,
@@ -184,7 +184,7 @@ impl<'a> PreflightBatch<'a> {
     /// runs a helper, which may read anything.
     fn may_decide_by_facts(&self, name: &Identity) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.reads_facts)
-            && decision_reads_facts(self.site, self.programs, name)
+            && decision_reads_facts(self.settings, self.programs, name)
     }
 
     fn load_server<'c>(&self, input: &'c PreflightInput) -> CheckedServer<'c> {
@@ -207,11 +207,11 @@ impl<'a> PreflightBatch<'a> {
     /// Decrypts the server's snapshot. The error tells operators why it is missing or can't be used.
     fn open_snapshot(&self, input: &PreflightInput) -> Result<ServerSnapshot, &'static str> {
         let sealed = input.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
-        let Some(snapshot) = self.site.keys.open(&input.host, sealed) else {
+        let Some(snapshot) = self.settings.keys.open(&input.host, sealed) else {
             return Err("the stored facts are encrypted with a different key; see `facts_key_file`");
         };
 
-        let features = self.site.attempt.features;
+        let features = self.settings.attempt.features;
         let has_jwt = !snapshot.provisioning_jwt.is_empty();
         let has_same_features = snapshot.input.csr.is_some() == features.pki
             && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
@@ -227,7 +227,7 @@ impl<'a> PreflightBatch<'a> {
     async fn verify_jwt(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
         let Some(snapshot) = &server.snapshot else {
             // The server needs that file to connect in provisioning mode. That only matters if we can reprovision it.
-            return if self.site.reprovisions { Err(server.unknown()) } else { Ok(()) };
+            return if self.settings.reprovisions { Err(server.unknown()) } else { Ok(()) };
         };
         let jwt = &snapshot.provisioning_jwt;
         if jwt.is_empty() {
@@ -238,13 +238,13 @@ impl<'a> PreflightBatch<'a> {
         let mut known = self.claims.lock().await;
         let verified = match known.get(&digest) {
             Some(verified) => verified.clone(),
-            None => self.site.vault.verify_provisioning(jwt).await.map(Arc::new).map_err(jwt_failure),
+            None => self.settings.vault.verify_provisioning(jwt).await.map(Arc::new).map_err(jwt_failure),
         };
         known.insert(digest, verified.clone());
 
         let claims = server.claims.insert(verified?);
         // Without the claim `chpd` (provision by default), Choria may not start after a reprovision request.
-        if claims.chpd && self.site.reprovisions {
+        if claims.provisions_by_default && self.settings.reprovisions {
             server.checks.observed.push(ConditionKind::Returns);
         }
         Ok(())
@@ -256,7 +256,7 @@ impl<'a> PreflightBatch<'a> {
     /// a probe of the server's broker addresses reached our brokers when the server last arrived. If it didn't, and
     /// our brokers are unchanged, the addresses are assumed to work as they did then.
     async fn check_route(&self, server: &CheckedServer<'_>) -> Option<Problem> {
-        if !self.site.reprovisions {
+        if !self.settings.reprovisions {
             return None;
         }
 
@@ -267,16 +267,16 @@ impl<'a> PreflightBatch<'a> {
 
     /// Whether the server would accept our provisioning token.
     fn check_token(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
-        if !self.site.reprovisions {
+        if !self.settings.reprovisions {
             return None;
         }
 
         // `cht` is the secret token that the server expects in our requests. Without one it accepts any, but
         // with `jwt_verify_token` we would refuse the server.
-        let expected = server.claims.as_ref().map_or("", |claims| claims.cht.as_str());
+        let expected = server.claims.as_ref().map_or("", |claims| claims.token.as_str());
         let is_checked =
-            !expected.is_empty() || (self.site.attempt.jwt_verify_token && server.claims.is_some());
-        if is_checked && !self.site.attempt.knows_token(expected) {
+            !expected.is_empty() || (self.settings.attempt.jwt_verify_token && server.claims.is_some());
+        if is_checked && !self.settings.attempt.knows_token(expected) {
             let detail = "would refuse reprovision requests: `token` differs from the token in the server's \
                 provisioning.jwt";
             return Some((Reason::OtherToken, detail.to_owned()));
@@ -288,10 +288,10 @@ impl<'a> PreflightBatch<'a> {
 
     /// Checks that the authorization policy that the server was last sent allows our reprovision request.
     fn check_policy(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
-        let snapshot = server.snapshot.as_ref().filter(|_| self.site.reprovisions)?;
+        let snapshot = server.snapshot.as_ref().filter(|_| self.settings.reprovisions)?;
         // If only the server can tell the result, the request is neither allowed nor refused here.
         let authority = snapshot.authority();
-        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).client_identity();
+        let caller = self.settings.network.of_brokers(snapshot.sent.setting(BROKERS)).client_identity();
         server.checks.supports_authorization_check =
             AuthorizationCheck::for_version(&snapshot.version).is_some();
         server.checks.is_allowed = authority.allows(&caller) == Some(true);
@@ -305,7 +305,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Checks that the current settings would accept the names in the server's last CSR.
     fn check_name(&self, server: &CheckedServer<'_>) -> Option<Problem> {
-        let refusal = self.site.attempt.check_csr(server.name, server.csr()?).err()?;
+        let refusal = self.settings.attempt.check_csr(server.name, server.csr()?).err()?;
         Some(failure(&refusal))
     }
 
@@ -386,7 +386,7 @@ impl<'a> PreflightBatch<'a> {
             claims: server.claims.as_deref(),
             helper_would_sign: helper_signs,
         };
-        self.site
+        self.settings
             .attempt
             .require_usable_and_renewable(reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
@@ -406,7 +406,7 @@ impl<'a> PreflightBatch<'a> {
     /// Fails if the configuration would take the server out of our reach.
     fn check_departure(&self, server: &mut CheckedServer<'_>, reply: &HelperReply) -> Result<(), Problem> {
         let present = server.snapshot.as_ref().map_or_default(|snapshot| snapshot.sent.broker_settings());
-        let directory = self.site.network.directory();
+        let directory = self.settings.network.directory();
         // A server that is in an unmonitored network already can't leave our reach.
         let is_in_reach = !directory.place(present).is_unmonitored;
         let departure = directory.departure(BrokerSettings::of(reply), present).filter(|_| is_in_reach);
@@ -446,14 +446,14 @@ impl<'a> PreflightBatch<'a> {
         let stored = server.snapshot.as_ref().and_then(ServerSnapshot::helper_input);
         let stored = stored.ok_or_else(|| server.unknown())?;
 
-        let has_admission = self.site.attempt.features.admission;
+        let has_admission = self.settings.attempt.features.admission;
         if has_admission && machine.is_none() {
             return Err(server.unknown());
         }
 
         let machine = machine.filter(|_| has_admission);
         let mut input = HelperInput { identity: server.name.to_string(), machine, ..stored };
-        let run = self.site.dry_run(helper, server.name, &mut input).await?;
+        let run = self.settings.dry_run(helper, server.name, &mut input).await?;
         Ok((input, run))
     }
 
@@ -462,12 +462,12 @@ impl<'a> PreflightBatch<'a> {
     fn helper_would_sign(&self, server: &CheckedServer<'_>, reply: &HelperReply) -> bool {
         // If we issue no tokens, the signer of the server's last credentials can only be a CA.
         let has_signed = |snapshot: &ServerSnapshot| {
-            let has_certificate = !self.site.attempt.features.ed25519 && snapshot.sent.signer().is_some();
+            let has_certificate = !self.settings.attempt.features.ed25519 && snapshot.sent.signer().is_some();
             has_certificate && !snapshot.is_certified
         };
         self.rules.is_none()
             && reply.certificate.is_empty()
-            && self.site.attempt.certifies(server.name, reply) != Ok(true)
+            && self.settings.attempt.certifies(server.name, reply) != Ok(true)
             && server.snapshot.as_ref().is_some_and(has_signed)
     }
 
@@ -481,7 +481,7 @@ impl<'a> PreflightBatch<'a> {
         serves_as: Option<&Identity>,
     ) -> Result<Option<VerifiedMachine>, Problem> {
         let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.clone());
-        let Some((settings, binding_of)) = &self.site.admission else { return Ok(shown) };
+        let Some((admission, binding_of)) = &self.settings.admission else { return Ok(shown) };
         let binding = binding_of(server.name);
 
         // The binding has the host key that owns the name. Without a snapshot, it is the best record of what the
@@ -500,7 +500,7 @@ impl<'a> PreflightBatch<'a> {
         };
 
         let labels = applicant
-            .predict_readmission(settings, binding, serves_as.map(|name| (name, binding_of(name))))
+            .predict_readmission(admission, binding, serves_as.map(|name| (name, binding_of(name))))
             .map_err(|reason| (Reason::NotAdmitted, format!("would not be admitted: {reason}")))?;
         Ok(is_known.then(|| VerifiedMachine::new(key, labels)))
     }
@@ -508,7 +508,7 @@ impl<'a> PreflightBatch<'a> {
     /// Whether the server's admission labels may have been lost. They are stored with the name's host key binding,
     /// and without that, the rules would run as if there were none.
     fn has_lost_labels(&self, server: &CheckedServer<'_>) -> bool {
-        let Some((_, binding_of)) = &self.site.admission else { return false };
+        let Some((_, binding_of)) = &self.settings.admission else { return false };
         let binding = binding_of(server.name);
         let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.as_ref());
 
@@ -536,7 +536,7 @@ impl<'a> PreflightBatch<'a> {
             }
             // Without a snapshot, rules that only need the server's name still show whether it would be deferred.
             // Example data stands in for the rest, so the resulting configuration is not compared with anything.
-            None if rules.needs_only_name => HelperInput::example(*self.site.attempt.features),
+            None if rules.needs_only_name => HelperInput::example(*self.settings.attempt.features),
             None => return None,
         };
         Some(HelperInput { identity: server.name.to_string(), machine, ..input })
@@ -544,7 +544,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// The Choria upgrade that the configuration would trigger, if any. Fails if a required upgrade is impossible.
     fn upgrade(&self, snapshot: &ServerSnapshot, reply: &HelperReply) -> Result<Option<PartChange>, Problem> {
-        let attempt = &self.site.attempt;
+        let attempt = &self.settings.attempt;
         if !attempt.features.upgrades {
             return Ok(None);
         }
@@ -573,7 +573,7 @@ impl<'a> PreflightBatch<'a> {
         helper_signs: bool,
         sent: &mut SentParts,
     ) -> Result<(), Problem> {
-        let attempt = &self.site.attempt;
+        let attempt = &self.settings.attempt;
         if attempt.features.pki
             && !helper_signs
             && attempt.certifies(server.name, reply).map_err(|error| failure(&error))?
@@ -599,14 +599,14 @@ impl<'a> PreflightBatch<'a> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
             if snapshot.is_certified
-                && self.site.attempt.may_certify(server.name).map_err(|error| failure(&error))?
+                && self.settings.attempt.may_certify(server.name).map_err(|error| failure(&error))?
             {
                 let trial = self.trial_certificate(server.name).await?;
                 sent.set_signer(Signer::of_certificate(&trial.certificate));
             }
             sent.set_signer(self.token_signer().await?);
             server.changes = snapshot.sent.changes_to(&sent);
-            let features = self.site.attempt.features;
+            let features = self.settings.attempt.features;
             let signs_all = if features.pki { snapshot.is_certified } else { features.ed25519 };
             if signs_all {
                 server.checks.observed.push(ConditionKind::Signed);
@@ -619,7 +619,7 @@ impl<'a> PreflightBatch<'a> {
     /// Checks that we can sign the server's credentials, even if its configuration is unknown.
     async fn check_signer(&self, server: &CheckedServer<'_>) -> Result<(), Problem> {
         let may_be_ours = server.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_certified);
-        if may_be_ours && self.site.attempt.may_certify(server.name) == Ok(true) {
+        if may_be_ours && self.settings.attempt.may_certify(server.name) == Ok(true) {
             self.trial_certificate(server.name).await?;
         }
         self.token_signer().await.map(drop)
@@ -627,12 +627,12 @@ impl<'a> PreflightBatch<'a> {
 
     /// The key that signs server tokens, from one trial token for each batch. `None` if no tokens are issued.
     async fn token_signer(&self) -> Result<Option<Signer>, Problem> {
-        if !self.site.attempt.features.ed25519 {
+        if !self.settings.attempt.features.ed25519 {
             return Ok(None);
         }
 
         let sign = || async {
-            let token = self.site.vault.trial_token().await.map_err(|error| cannot_sign(&error))?;
+            let token = self.settings.vault.trial_token().await.map_err(|error| cannot_sign(&error))?;
             Ok(Signer::of_token(token.expose_secret()))
         };
         self.token_signer.get_or_init(sign).await.clone()
@@ -642,7 +642,7 @@ impl<'a> PreflightBatch<'a> {
     /// broker would accept it.
     async fn trial_certificate(&self, name: &Identity) -> Result<&TrialCertificate, Problem> {
         let sign = || async {
-            let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
+            let trial = self.settings.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
             match trial.limits.defect() {
                 Some(defect) => Err((Reason::CannotSign, format!("credentials cannot be signed: {defect}"))),
                 None => Ok(trial),

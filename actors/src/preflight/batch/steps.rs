@@ -42,7 +42,7 @@ impl PreflightBatch<'_> {
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
-        let mut roots = root_types(*self.site.attempt.features);
+        let mut roots = root_types(*self.settings.attempt.features);
         roots.extend(known);
 
         let failing = failing_at_renewal(steps, roots);

@@ -8,9 +8,6 @@
 //! Current facts may be forged, so they only affect the result of their own server. They are merged into a temporary
 //! copy of its snapshot, and never reach its record, on which rollback and admission rely. A failure that doesn't
 //! occur with the stored facts gets the reason `facts_changed`, which still allows emergency renewal.
-//!
-//! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts. The
-//! *inventory service* and `InventoryOutage` are unrelated, and mean the service in which the rules look servers up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,9 +96,9 @@ fn attribute_to_facts(
     PreflightResult::of_checks(current.checks, current.changes, host.as_str())
 }
 
-/// The facts in an `inventory` reply. `None` if the reply is invalid.
-fn facts_in(inventory: &str) -> Option<RawFields> {
-    let outputs: BTreeMap<String, &RawValue> = serde_json::from_str(inventory).ok()?;
+/// The facts in a reply to Choria's `rpcutil#inventory`. `None` if the reply is invalid.
+fn facts_in(inventory_reply: &str) -> Option<RawFields> {
+    let outputs: BTreeMap<String, &RawValue> = serde_json::from_str(inventory_reply).ok()?;
     let facts: Option<RawFields> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
     Some(facts.unwrap_or_default())
 }
@@ -141,10 +138,10 @@ fn snapshot_with(
     mut snapshot: ServerSnapshot,
     changed: &str,
 ) -> Option<SealedSnapshot> {
-    let inventory = overlay(&snapshot.input.inventory, keys.open_part(&label(host), changed)?)?;
+    let inventory_reply = overlay(&snapshot.input.inventory, keys.open_part(&label(host), changed)?)?;
     // Wipes the old facts from memory before they are replaced.
     snapshot.drop_facts();
-    snapshot.input.inventory = inventory;
+    snapshot.input.inventory = inventory_reply;
     // No check needs the configuration for a rollback.
     snapshot.reply = None;
 
@@ -365,8 +362,8 @@ impl Forecaster {
         };
 
         let now = self.store.now_ms();
-        let current_facts = |inventory| {
-            let changed = changed_facts(&stored.input.inventory, inventory)?;
+        let current_facts = |inventory_reply| {
+            let changed = changed_facts(&stored.input.inventory, inventory_reply)?;
             if changed.is_empty() {
                 let version = FactsVersion { fetched_ms: now.0, digest: 0 };
                 return Some(CurrentFacts { version, changed: None });
@@ -383,8 +380,8 @@ impl Forecaster {
             })
         };
         let result = match answer {
-            InventoryAnswer::Inventory(inventory) => {
-                current_facts(inventory).map_or(FetchResult::Unavailable, FetchResult::Facts)
+            InventoryAnswer::Inventory(inventory_reply) => {
+                current_facts(inventory_reply).map_or(FetchResult::Unavailable, FetchResult::Facts)
             }
             InventoryAnswer::Refused => FetchResult::Unavailable,
             InventoryAnswer::None => FetchResult::NoAnswer,

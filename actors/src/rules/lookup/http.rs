@@ -19,7 +19,7 @@ use url::Url;
 use zeroize::Zeroizing;
 
 use super::search::{RowSearchError, Search};
-use super::{FoundRow, LookupKeys};
+use super::{FoundRow, LookupSettings};
 use crate::model::conditions::InventoryOutage;
 use crate::rules::TrackedFiles;
 use crate::rules::table::{Table, TableError, TableFormat, TableLayout};
@@ -87,7 +87,7 @@ impl HttpRows {
     /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to
     /// `tracked_files`, so that the rules are read again when one of these files changes.
     pub(super) fn open(
-        keys: &LookupKeys,
+        keys: &LookupSettings,
         layout: TableLayout,
         directory: &Path,
         faults: &mut Faults,

@@ -1,6 +1,6 @@
 //! The section `lookup` of the rules: finds a server in the deployment's inventory, which is a file or an HTTP API.
 //!
-//! [`LookupKeys`] is the section as it is written, and [`RowLookup`] the opened inventory. When a rule or a provider
+//! [`LookupSettings`] is the section as it is written, and [`RowLookup`] the opened inventory. When a rule or a provider
 //! step reads `row`, the lookup evaluates a *key*, by default the server's name, and returns the entry with that key.
 //!
 //! `row` is only null if the inventory doesn't list the server. An ambiguous or unreadable entry is an error.
@@ -30,7 +30,7 @@ use super::{RulesError, RulesFailure, TrackedFiles};
 const MAX_KEY: usize = 1024;
 
 section! {
-    pub struct LookupKeys {
+    pub struct LookupSettings {
         /// The inventory file: a table or an Ansible inventory.
         file: Option<PathBuf> = None;
         /// URL of an HTTP inventory, with `{key}` where the lookup key is inserted. Set either `url` or `file`.
@@ -77,7 +77,7 @@ enum FoundRow {
     EmptyPage(Value),
 }
 
-impl LookupKeys {
+impl LookupSettings {
     /// Opens the inventory. Paths are relative to `directory`.
     ///
     /// With `skips_secrets`, the token and the CA file of an HTTP inventory are not read, for a check of the rules

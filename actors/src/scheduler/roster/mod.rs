@@ -6,10 +6,10 @@
 //! entry and one state, so it cannot be queued twice. Every state change goes through `set_state`, which keeps the
 //! counters, the queue and the timeouts consistent.
 //!
-//! `admit` starts an attempt, and is unrelated to the `admission` module. Each attempt occupies one of `in_flight`
-//! concurrency slots, called *lanes*. An attempt whose server doesn't answer soon is *silent*: it keeps waiting, but
-//! frees its lane. `settings.silent` limits the number of silent attempts, and `counts.provisioning` includes them.
-//! *Urgent* servers go first: those with an interrupted attempt, and those told to reprovision or to update.
+//! Each attempt occupies one of `in_flight` concurrency slots, called *lanes*. An attempt whose server doesn't
+//! answer soon is *silent*: it keeps waiting, but frees its lane. `settings.silent` limits the number of silent
+//! attempts, and `counts.provisioning` includes them. *Urgent* servers go first: those with an interrupted attempt,
+//! and those told to reprovision or to update.
 //!
 //! A server has *answered* if it has replied to a discovery or an RPC call. Otherwise it is only *announced*: we know
 //! it from a startup event, which anyone could have sent.
@@ -188,7 +188,7 @@ impl Roster {
     }
 
     /// Returns the next server whose attempt may start, if a lane is free.
-    pub fn admit(&mut self, now: Instant) -> Option<AttemptTurn> {
+    pub fn start_next(&mut self, now: Instant) -> Option<AttemptTurn> {
         // Startup events are easy to forge, and attempts for servers that don't exist must not take all lanes. An
         // announced server therefore only starts while less than half of the room for silent attempts is in use, or
         // while announced servers occupy less than half of the lanes.
@@ -199,27 +199,27 @@ impl Roster {
         // while they wait for canary slots. The earlier servers that hold those slots may need another attempt before
         // they come up, after an interruption or an update.
         let lanes = self.settings.in_flight;
-        if let Some(urgent) = self.start_next(now, 2 * lanes, Queue::take_urgent) {
+        if let Some(urgent) = self.start_from_queue(now, 2 * lanes, Queue::take_urgent) {
             return Some(urgent);
         }
 
-        self.start_next(now, lanes, |queue| queue.take(include_announced))
+        self.start_from_queue(now, lanes, |queue| queue.take(include_announced))
     }
 
-    /// Like [`Self::admit`], but only for servers whose attempt was interrupted between `configure` and the
+    /// Like [`Self::start_next`], but only for servers whose attempt was interrupted between `configure` and the
     /// restart. An instance that takes no new servers, as during a pause, may still finish those.
     pub(crate) fn start_unfinished(&mut self, now: Instant) -> Option<AttemptTurn> {
-        self.start_next(now, self.settings.in_flight, Queue::take_unfinished)
+        self.start_from_queue(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
-    /// Like [`Self::admit`], but only for servers that were told to reprovision or to update. They are out of
+    /// Like [`Self::start_next`], but only for servers that were told to reprovision or to update. They are out of
     /// service, so they are provisioned even during a pause.
     pub(crate) fn start_returned(&mut self, now: Instant) -> Option<AttemptTurn> {
-        self.start_next(now, 2 * self.settings.in_flight, Queue::take_returned)
+        self.start_from_queue(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
 
     /// Starts an attempt for the first server from `next` that still exists, if fewer than `lanes` lanes are in use.
-    fn start_next(
+    fn start_from_queue(
         &mut self,
         now: Instant,
         lanes: usize,

@@ -24,7 +24,7 @@ section! {
         retry: RetryPolicy = RetryPolicy::default();
     }
     and {
-        /// Maximum number of additional cycles that wait for the first answer of a server.
+        /// Maximum number of additional attempts that wait for the first answer of a server.
         silent: usize = 4096;
         /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
         busy: Duration = Duration::from_mins(2);

@@ -14,7 +14,7 @@ fn a_host_in_its_restart_delay_is_not_taken_twice() {
 fn replayed_startup_events_cause_no_second_provisioning() {
     let mut b = bench();
     b.started("a", 7, 0, 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
     for seconds in [2, 30, 61, 100] {
         b.pass(seconds);
@@ -32,7 +32,7 @@ fn replayed_startup_events_cause_no_second_provisioning() {
 fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_its_attempt() {
     let mut b = bench();
     b.started("a", 7, 0, 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
     // Anyone can send this event, so it only counts once the host answers.
     assert_eq!(b.started("a", 8, 4, 4), SightingOutcome::Known);
@@ -114,15 +114,15 @@ fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
 fn return_ends_first_contact() {
     let mut b = ClockedRoster::new(RosterSettings { silent: 2, ..settings() });
     b.started("returned", 1, 0, 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     b.roster.note_returned(&id("returned"), b.start);
     b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
 
     // With a silent server, there is one slot for first contacts.
     b.answered("silent", 1);
-    let (_, attempt_id) = b.admit(1).unwrap();
+    let (_, attempt_id) = b.start_next(1).unwrap();
     b.roster.note_silent(attempt_id);
 
     b.started("new", 2, 2, 2);
-    assert_eq!(b.admit(2).unwrap().0, "new");
+    assert_eq!(b.start_next(2).unwrap().0, "new");
 }

@@ -77,9 +77,9 @@ impl ClockedRoster {
         self.roster.notice(&id(host), sighting, Confirmation::default(), now, 0.5)
     }
 
-    fn admit(&mut self, seconds: u64) -> Option<(String, u64)> {
+    fn start_next(&mut self, seconds: u64) -> Option<(String, u64)> {
         let now = self.at(seconds);
-        self.roster.admit(now).map(|admission| (admission.identity.to_string(), admission.attempt_id))
+        self.roster.start_next(now).map(|admission| (admission.identity.to_string(), admission.attempt_id))
     }
 
     fn finish(&mut self, attempt_id: u64, outcome: AttemptOutcome, seconds: u64) -> AfterAttempt {
@@ -96,7 +96,7 @@ impl ClockedRoster {
     /// Runs one attempt of `host`, from its first sighting to `outcome`.
     fn run(&mut self, host: &str, outcome: AttemptOutcome, seconds: u64) -> AfterAttempt {
         self.answered(host, seconds);
-        let (_, attempt_id) = self.admit(seconds).expect("admitted");
+        let (_, attempt_id) = self.start_next(seconds).expect("admitted");
         self.finish(attempt_id, outcome, seconds)
     }
 
@@ -118,8 +118,8 @@ fn a_host_seen_many_times_is_queued_once() {
     assert_eq!(b.answered("a", 1), SightingOutcome::Known);
     assert_eq!(b.started("a", 7, 1, 1), SightingOutcome::Known);
     assert_eq!(b.roster.counts().waiting, 1);
-    assert!(b.admit(2).is_some());
-    assert_eq!(b.admit(2), None);
+    assert!(b.start_next(2).is_some());
+    assert_eq!(b.start_next(2), None);
 }
 
 #[test]
@@ -128,11 +128,11 @@ fn no_more_than_in_flight_are_admitted_and_a_finished_one_makes_room() {
     for host in ["a", "b", "c"] {
         b.answered(host, 0);
     }
-    let (_, first) = b.admit(0).unwrap();
-    assert!(b.admit(0).is_some());
-    assert_eq!(b.admit(0), None);
+    let (_, first) = b.start_next(0).unwrap();
+    assert!(b.start_next(0).is_some());
+    assert_eq!(b.start_next(0), None);
     b.finish(first, AttemptOutcome::Provisioned, 1);
-    assert_eq!(b.admit(1).unwrap().0, "c");
+    assert_eq!(b.start_next(1).unwrap().0, "c");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_server_that_a_full_queue_turned_away_leaves_nothing_and_is_taken_at_its_nex
     b.answered("a", 0);
     assert_eq!(b.answered("b", 0), SightingOutcome::QueueFull);
     assert_eq!(b.state("b"), "gone");
-    b.admit(0);
+    b.start_next(0);
     assert_eq!(b.answered("b", 60), SightingOutcome::Queued);
 }
 
@@ -153,12 +153,12 @@ fn made_up_startup_events_take_no_place_from_a_server_that_answers() {
     }
     assert_eq!(b.roster.page(&HostQuery::default()).1, 100);
     assert_eq!(b.answered("web1", 1), SightingOutcome::Queued);
-    let (first, web1) = b.admit(1).unwrap();
+    let (first, web1) = b.start_next(1).unwrap();
     assert_eq!(first, "web1");
-    assert!(b.admit(1).is_some() && b.admit(1).is_none());
+    assert!(b.start_next(1).is_some() && b.start_next(1).is_none());
     b.answered("web2", 2);
     b.finish(web1, AttemptOutcome::Provisioned, 2);
-    assert_eq!(b.admit(2).unwrap().0, "web2");
+    assert_eq!(b.start_next(2).unwrap().0, "web2");
     // Servers that don't answer discovery are removed soon.
     b.pass(100);
     assert_eq!(b.roster.counts().waiting, 0);
@@ -170,23 +170,24 @@ fn half_of_the_places_is_kept_for_servers_that_answer_once_many_are_silent() {
     for n in 0..50 {
         b.started(&format!("forged{n}"), n, 0, 0);
     }
-    for attempt_id in std::iter::from_fn(|| b.admit(0)).map(|(_, attempt_id)| attempt_id).collect::<Vec<_>>()
+    for attempt_id in
+        std::iter::from_fn(|| b.start_next(0)).map(|(_, attempt_id)| attempt_id).collect::<Vec<_>>()
     {
         b.roster.note_silent(attempt_id);
     }
-    assert_eq!((b.roster.counts().silent, b.admit(3)), (2, None));
+    assert_eq!((b.roster.counts().silent, b.start_next(3)), (2, None));
     b.answered("web1", 3);
-    assert_eq!(b.admit(3).unwrap().0, "web1");
+    assert_eq!(b.start_next(3).unwrap().0, "web1");
 }
 
 #[test]
 fn a_server_known_from_its_event_only_that_answers_no_call_is_not_tried_again() {
     let mut b = bench();
     b.started("forged", 7, 0, 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     assert_eq!(b.finish(attempt_id, failed(), 30), AfterAttempt::Gone);
     b.answered("web1", 31);
-    let (_, attempt_id) = b.admit(31).unwrap();
+    let (_, attempt_id) = b.start_next(31).unwrap();
     assert!(matches!(b.finish(attempt_id, failed(), 60), AfterAttempt::Retry { .. }));
 }
 
@@ -196,19 +197,19 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
     for host in ["a", "b", "c", "d", "e", "f"] {
         b.answered(host, 0);
     }
-    let silent: Vec<_> = (0..2).map(|_| b.admit(0).unwrap().1).collect();
+    let silent: Vec<_> = (0..2).map(|_| b.start_next(0).unwrap().1).collect();
     for attempt_id in silent {
         b.roster.note_silent(attempt_id);
     }
-    let more: Vec<_> = (0..2).map(|_| b.admit(2).unwrap().1).collect();
-    assert_eq!(b.admit(2), None);
+    let more: Vec<_> = (0..2).map(|_| b.start_next(2).unwrap().1).collect();
+    assert_eq!(b.start_next(2), None);
     for attempt_id in &more {
         b.roster.note_silent(*attempt_id);
     }
     // All three slots for silent servers are taken, so one of the last two attempts keeps its normal slot.
     assert_eq!(b.roster.counts().silent, 3);
-    assert!(b.admit(4).is_some());
-    assert_eq!(b.admit(4), None);
+    assert!(b.start_next(4).is_some());
+    assert_eq!(b.start_next(4), None);
     b.roster.note_answered(more[0]);
     assert_eq!(b.roster.counts().silent, 2);
 }
@@ -220,7 +221,7 @@ fn server_retried_elsewhere_is_hidden_until_our_attempt() {
     assert!(b.roster.hide_retried_elsewhere(&id("a")));
     b.pass(60);
     assert_eq!((b.roster.counts(), b.roster.failing().len()), (Counts::default(), 0));
-    let (_, attempt_id) = b.admit(60).unwrap();
+    let (_, attempt_id) = b.start_next(60).unwrap();
     assert_eq!(b.finish(attempt_id, failed(), 60), AfterAttempt::Retry { retry_in: Some(2 * MINUTE) });
     assert_eq!((b.roster.counts().retrying, b.roster.failing().len()), (1, 1));
 }
@@ -232,7 +233,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
     for expected in [60, 120, 240, 480, 900, 900] {
         b.answered("a", now);
         b.pass(now);
-        let (_, attempt_id) = b.admit(now).expect("its turn");
+        let (_, attempt_id) = b.start_next(now).expect("its turn");
         let AfterAttempt::Retry { retry_in: Some(wait) } = b.finish(attempt_id, failed(), now) else {
             panic!("no retry")
         };
@@ -242,7 +243,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
     }
     b.answered("a", now);
     b.pass(now);
-    let (_, attempt_id) = b.admit(now).unwrap();
+    let (_, attempt_id) = b.start_next(now).unwrap();
     b.finish(attempt_id, AttemptOutcome::Provisioned, now);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
 }
@@ -264,7 +265,7 @@ fn a_deferred_host_is_asked_about_again_every_interval() {
         let now = round * 60;
         b.answered("a", now);
         b.pass(now);
-        let (_, attempt_id) = b.admit(now).unwrap();
+        let (_, attempt_id) = b.start_next(now).unwrap();
         let after_attempt = b.finish(attempt_id, AttemptOutcome::Deferred { message: "not yet".into() }, now);
         assert!(matches!(after_attempt, AfterAttempt::Retry { retry_in: Some(MINUTE) }), "{after_attempt:?}");
     }
@@ -282,7 +283,7 @@ fn hosts_that_vanish_age_out_after_two_intervals() {
     let mut b = bench();
     b.run("a", failed(), 0);
     assert_eq!((b.pass(60), b.state("a")), (vec![], "waiting"));
-    assert_eq!(b.admit(120), None, "not seen for two intervals");
+    assert_eq!(b.start_next(120), None, "not seen for two intervals");
     assert_eq!(b.pass(121), [RosterEvent::AgedOut(id("a"))]);
     assert_eq!(b.state("a"), "gone");
 }
@@ -292,31 +293,31 @@ fn an_interrupted_attempt_costs_no_attempt() {
     let mut b = bench();
     assert_eq!(b.run("a", AttemptOutcome::Interrupted, 0), AfterAttempt::Requeued);
     let now = b.at(1);
-    assert_eq!(b.roster.admit(now).unwrap().attempt, 1);
+    assert_eq!(b.roster.start_next(now).unwrap().attempt, 1);
 }
 
 #[test]
 fn a_restarted_scheduler_finds_its_hosts_in_flight_waiting() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     b.roster.note_silent(attempt_id);
     let now = b.at(1);
     assert_eq!(b.roster.recover(now).len(), 1);
     assert_eq!(b.finish(attempt_id, AttemptOutcome::Provisioned, 1), AfterAttempt::Unknown);
     assert_eq!(b.roster.counts().silent, 0);
-    assert_eq!(b.admit(1).unwrap().0, "a");
+    assert_eq!(b.start_next(1).unwrap().0, "a");
 }
 
 #[test]
 fn a_restarted_scheduler_leaves_a_configured_host_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     assert!(b.roster.commit(attempt_id, configure()));
     let now = b.at(1);
     b.roster.recover(now);
-    assert_eq!(b.admit(2), None);
+    assert_eq!(b.start_next(2), None);
     assert_eq!(b.state("a"), "retrying");
     assert!(b.confirm("a", 4));
 }
@@ -325,10 +326,10 @@ fn a_restarted_scheduler_leaves_a_configured_host_time_to_restart() {
 fn an_attempt_that_was_replaced_may_not_configure_its_host() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, old) = b.admit(0).unwrap();
+    let (_, old) = b.start_next(0).unwrap();
     let now = b.at(1);
     b.roster.recover(now);
-    let (_, new) = b.admit(1).unwrap();
+    let (_, new) = b.start_next(1).unwrap();
     assert!(!b.roster.commit(old, configure()));
     assert!(b.roster.commit(new, configure()));
 }
@@ -337,7 +338,7 @@ fn an_attempt_that_was_replaced_may_not_configure_its_host() {
 fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, attempt_id) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.start_next(0).unwrap();
     assert!(b.roster.commit(attempt_id, configure()));
     b.finish(attempt_id, AttemptOutcome::Failed(AttemptError::ActorEnded(ExitCause::Panicked)), 1);
     assert_eq!(b.state("a"), "retrying");
@@ -352,7 +353,7 @@ fn newcomers_go_first_but_retries_get_their_turn() {
     for n in 0..6 {
         b.answered(&format!("new{n}"), 0);
     }
-    let order: Vec<_> = std::iter::from_fn(|| b.admit(0)).map(|(host, _)| host).collect();
+    let order: Vec<_> = std::iter::from_fn(|| b.start_next(0)).map(|(host, _)| host).collect();
     assert_eq!(order.iter().position(|host| host == "again"), Some(3), "{order:?}");
     assert_eq!(order.len(), 7);
 }
@@ -370,7 +371,7 @@ fn a_lone_newcomer_waits_for_those_before_it_and_for_nobody_else() {
     for n in 0..1000 {
         b.answered(&format!("later{n}"), 2);
     }
-    let order: Vec<_> = std::iter::from_fn(|| b.admit(3)).map(|(host, _)| host).collect();
+    let order: Vec<_> = std::iter::from_fn(|| b.start_next(3)).map(|(host, _)| host).collect();
     let before = order.iter().take_while(|host| *host != "lone");
     let (crowd, others): (Vec<_>, Vec<_>) = before.partition(|host| host.starts_with("crowd"));
     assert_eq!(crowd.len(), 1000);
@@ -396,7 +397,7 @@ fn counts_return_to_zero_when_everything_is_over() {
     }
     for seconds in [60, 130, 200, 400, 800, 100_000] {
         b.pass(seconds);
-        if let Some((_, attempt_id)) = b.admit(seconds) {
+        if let Some((_, attempt_id)) = b.start_next(seconds) {
             b.finish(attempt_id, AttemptOutcome::Provisioned, seconds);
         }
         b.pass(seconds);

@@ -25,7 +25,7 @@ fn waiting(hosts: &[&str]) -> (Roster, Instant) {
 #[track_caller]
 fn check_page(query: &HostQuery, expected: &[&str], expected_total: usize) {
     let (mut roster, start) = waiting(&["web2", "db1", "web1", "web3"]);
-    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    let attempt_id = roster.start_next(start).unwrap().attempt_id;
     roster.finish(attempt_id, failed(), start, 0.5);
     let (names, total) = roster.page(query);
     let names: Vec<_> = names.iter().map(Identity::as_str).collect();
@@ -82,7 +82,7 @@ fn failing() -> (Roster, Instant) {
     let deferred = AttemptOutcome::Deferred { message: "not before the move".into() };
     for (outcome, seconds) in [failed(), failed(), jwt, deferred].into_iter().zip(0..) {
         let now = start + Duration::from_secs(seconds);
-        let attempt_id = roster.admit(now).unwrap().attempt_id;
+        let attempt_id = roster.start_next(now).unwrap().attempt_id;
         roster.finish(attempt_id, outcome, now, 0.5);
     }
     (roster, start)
@@ -106,7 +106,7 @@ fn failing_hosts_are_grouped_by_cause_and_deferred_ones_are_not_among_them() {
     let later = start + Duration::from_secs(9);
     roster.retry(&id("a"), later);
     check_groups(&roster, start, &[("helper", 1, 1, "b"), ("jwt", 1, 2, "c")]);
-    let attempt_id = roster.admit(later).unwrap().attempt_id;
+    let attempt_id = roster.start_next(later).unwrap().attempt_id;
     roster.finish(attempt_id, failed(), later, 0.5);
     // Another failure with the same cause belongs to the same group.
     check_groups(&roster, start, &[("helper", 2, 0, "b"), ("jwt", 1, 2, "c")]);
@@ -150,15 +150,15 @@ fn names_and_patterns_select_hosts() {
 fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
     for ended_at in [Duration::ZERO, 2 * MINUTE] {
         let (mut roster, start) = waiting(&["a"]);
-        let attempt_id = roster.admit(start).unwrap().attempt_id;
+        let attempt_id = roster.start_next(start).unwrap().attempt_id;
         roster.finish(attempt_id, failed(), start, 0.5);
         if !ended_at.is_zero() {
             assert!(roster.retry(&id("a"), start));
-            let attempt_id = roster.admit(start).unwrap().attempt_id;
+            let attempt_id = roster.start_next(start).unwrap().attempt_id;
             roster.finish(attempt_id, failed(), start + ended_at, 0.5);
         }
         assert!(roster.retry(&id("a"), start + ended_at));
-        let admission = roster.admit(start + ended_at).unwrap();
+        let admission = roster.start_next(start + ended_at).unwrap();
         let attempt = if ended_at.is_zero() { 2 } else { 3 };
         assert_eq!((admission.identity, admission.attempt), (id("a"), attempt));
         assert_eq!(roster.next_due(), None);
@@ -174,7 +174,7 @@ fn retry_of_unknown_server_returns_false() {
 #[test]
 fn a_forgotten_host_is_gone_and_its_attempt_is_nobodys() {
     let (mut roster, start) = waiting(&["a"]);
-    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    let attempt_id = roster.start_next(start).unwrap().attempt_id;
     assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Forgotten, Some(attempt_id)));
     assert!(!roster.commit(attempt_id, configure()));
     assert_eq!(roster.finish(attempt_id, failed(), start, 0.5), AfterAttempt::Unknown);
@@ -185,7 +185,7 @@ fn a_forgotten_host_is_gone_and_its_attempt_is_nobodys() {
 #[test]
 fn a_host_between_configure_and_restart_is_not_forgotten() {
     let (mut roster, start) = waiting(&["a"]);
-    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    let attempt_id = roster.start_next(start).unwrap().attempt_id;
     roster.commit(attempt_id, configure());
     assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Committed, None));
     assert_eq!(
@@ -198,7 +198,7 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
 fn server_reprovisioned_by_others_within_a_minute_has_not_failed() {
     for (after, state) in [(4, HostState::Retrying), (32, HostState::Waiting)] {
         let (mut roster, start) = waiting(&["web1"]);
-        let attempt_id = roster.admit(start).unwrap().attempt_id;
+        let attempt_id = roster.start_next(start).unwrap().attempt_id;
         roster.finish(attempt_id, AttemptOutcome::Provisioned, start, 0.5);
         let event = Sighting::Started { event: 1, stamp: 0, now: 0 };
         roster.notice(&id("web1"), event, Confirmation::default(), start + Duration::from_secs(after), 0.5);
@@ -210,7 +210,7 @@ fn server_reprovisioned_by_others_within_a_minute_has_not_failed() {
 #[test]
 fn reprovisioned_server_goes_before_new_ones() {
     let (mut roster, now) = waiting(&["new1", "new2"]);
-    assert!(roster.admit(now).is_some() && roster.admit(now).is_none());
+    assert!(roster.start_next(now).is_some() && roster.start_next(now).is_none());
     roster.reprovision_requested(&id("web1"), now);
     roster.notice(
         &id("web1"),
@@ -219,5 +219,5 @@ fn reprovisioned_server_goes_before_new_ones() {
         now,
         0.5,
     );
-    assert_eq!(roster.admit(now).unwrap().identity, id("web1"));
+    assert_eq!(roster.start_next(now).unwrap().identity, id("web1"));
 }

@@ -118,13 +118,13 @@ fn cut_after(entries: usize) -> Option<Resume> {
         },
         Clocks { now, wall_ms: RESTART_MS },
     );
-    roster.admit(now).unwrap().commitment.resume()
+    roster.start_next(now).unwrap().commitment.resume()
 }
 
 #[test]
 fn cut_off_after_every_entry_an_attempt_goes_on_or_is_taken_back() {
     let expected = [
-        ("a cycle", None),
+        ("an attempt", None),
         ("its steps began", None),
         ("a step was sent", Some(Resume::Undo)),
         ("a step was done", Some(Resume::Undo)),
@@ -134,7 +134,7 @@ fn cut_off_after_every_entry_an_attempt_goes_on_or_is_taken_back() {
         ("it failed", Some(Resume::Restart { sent: false })),
         ("everything is taken back", Some(Resume::Undo)),
         ("an undo was sent", Some(Resume::Undo)),
-        ("everything was taken back, and the cycle has not ended", Some(Resume::Undo)),
+        ("everything was taken back, and the attempt has not ended", Some(Resume::Undo)),
     ];
     for (entries, (what, resume)) in (1..).zip(expected) {
         assert_eq!(cut_after(entries), resume, "{what}");
@@ -149,7 +149,7 @@ fn in_attempt() -> (Roster, Instant, u64) {
 fn in_attempt_of(mut roster: Roster) -> (Roster, Instant, u64) {
     let now = Instant::now() + Duration::from_secs(5_000);
     roster.notice(&id(), Sighting::Answered, Confirmation::default(), now, 0.5);
-    let attempt_id = roster.admit(now).unwrap().attempt_id;
+    let attempt_id = roster.start_next(now).unwrap().attempt_id;
     let log = roster.get_or_create_step_log(&id());
     log.set_owner(attempt_id);
     for record in [began(), sent("a"), done("a")] {
@@ -183,11 +183,11 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
         let later = now + 2 * MINUTE;
         roster.notice(&id(), Sighting::Answered, Confirmation::default(), later, 0.5);
         roster.handle_timeouts(later, 10);
-        let admission = roster.admit(later).unwrap();
+        let admission = roster.start_next(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
         let log = roster.get_or_create_step_log(&id());
         log.set_owner(admission.attempt_id);
-        assert!(!log.write(attempt_id, &sent("b")), "the old cycle may write no more");
+        assert!(!log.write(attempt_id, &sent("b")), "the old attempt may write no more");
         for record in
             [LedgerRecord::Undoing { why: "x".into() }, LedgerRecord::Undone { step: "a".into(), index: 0 }]
         {
@@ -198,7 +198,7 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
             AfterAttempt::Requeued
         );
         assert_eq!(roster.take_finished_steps(), [id()]);
-        assert_eq!(roster.admit(later).unwrap().commitment.resume(), None, "it begins anew");
+        assert_eq!(roster.start_next(later).unwrap().commitment.resume(), None, "it begins anew");
     }
 }
 
@@ -229,7 +229,7 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
     let later = now + 3 * MINUTE;
     roster.notice(&id(), Sighting::Answered, Confirmation::default(), later, 0.5);
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(roster.start_next(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -252,7 +252,11 @@ fn after_a_failed_attempt_an_event_alone_does_not_end_what_is_to_be_taken_back()
             roster.notice(&id(), Sighting::Answered, confirmation, later, 0.5),
             SightingOutcome::Queued
         );
-        assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo), "it does not serve");
+        assert_eq!(
+            roster.start_next(later).unwrap().commitment.resume(),
+            Some(Resume::Undo),
+            "it does not serve"
+        );
 
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         roster.handle_timeouts(now + 2 * MINUTE, 10);
@@ -270,7 +274,7 @@ fn an_attempt_that_is_gone_on_with_keeps_its_steps() {
     roster.finish(attempt_id, failed(Step::Restart), now, 0.5);
     let later = now + Duration::from_secs(119);
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
+    assert_eq!(roster.start_next(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
     assert_eq!(roster.take_finished_steps(), []);
 }
 
@@ -280,7 +284,7 @@ fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
     roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(roster.start_next(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -296,12 +300,12 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     let much_later = now + 600 * MINUTE;
     roster.handle_timeouts(much_later, 10);
     assert!(roster.get(&id()).is_some(), "it does not age out");
-    assert!(roster.admit(much_later).is_none());
+    assert!(roster.start_next(much_later).is_none());
     assert!(roster.mark_steps_checked(&id()) && roster.retry(&id(), much_later));
     assert!(roster.get_or_create_step_log(&id()).look(|ledger| {
         !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
     }));
-    assert_eq!(roster.admit(much_later).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(roster.start_next(much_later).unwrap().commitment.resume(), Some(Resume::Undo));
 
     let (mut roster, _) = unknown();
     assert_eq!(roster.forget(&id()).0, ForgetOutcome::Forgotten);
@@ -326,7 +330,7 @@ fn a_lost_lead_keeps_what_is_to_be_taken_back() {
     assert_eq!(roster.forget_idle(now), []);
     let later = now + 5 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(roster.start_next(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -334,10 +338,10 @@ fn a_host_of_which_nothing_else_is_remembered_is_taken_back_too() {
     let mut roster = roster();
     let now = Instant::now();
     roster.restore_only_steps(id(), Ledger::of(&[began(), sent("a"), done("a")]), now);
-    assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
+    assert_eq!(roster.start_next(now).unwrap().commitment.resume(), Some(Resume::Undo));
     let mut empty = self::roster();
     empty.restore_only_steps(id(), Ledger::of(&[began()]), now);
-    assert_eq!((empty.take_finished_steps(), empty.admit(now).is_none()), (vec![id()], true));
+    assert_eq!((empty.take_finished_steps(), empty.start_next(now).is_none()), (vec![id()], true));
 }
 
 #[test]

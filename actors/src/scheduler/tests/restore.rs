@@ -65,7 +65,7 @@ impl ClockedRoster {
     }
 
     fn admission(&mut self, seconds: u64) -> Option<AttemptTurn> {
-        self.roster.admit(self.at(seconds))
+        self.roster.start_next(self.at(seconds))
     }
 
     fn seen(&mut self, seconds: u64) -> SightingOutcome {
@@ -285,7 +285,7 @@ fn restart_is_confirmed_once() {
         let after = b.roster.finish(attempt_id, AttemptOutcome::Provisioned, b.at(2), 0.5);
         let late = (during_attempt..2).filter_map(|_| b.roster.confirm(&id(), b.at(3))).count();
         let at_end = usize::from(after == AfterAttempt::Done { is_in_service: true });
-        assert_eq!(early + at_end + late, 1, "{during_attempt} during the cycle");
+        assert_eq!(early + at_end + late, 1, "{during_attempt} during the attempt");
 
         b.roster.reprovision_requested(&id(), b.at(100));
         assert!(b.roster.confirm(&id(), b.at(101)).is_some(), "the next restart counts again");

@@ -63,7 +63,7 @@ impl UnixAccount {
 
     /// Runs `work` as this user, with at most the given capabilities. It runs on its own thread, because
     /// Linux credentials are per thread. Programs started by `work` inherit them.
-    pub fn act<T: Send>(
+    pub fn run_as<T: Send>(
         &self,
         kept_capabilities: CapabilitySet,
         work: impl FnOnce() -> T + Send,

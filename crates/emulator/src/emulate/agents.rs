@@ -204,7 +204,7 @@ fn provision(
         Refusal::Error(4, format!("Could not parse request data for choria_provision#{action}: {error}"))
     })?;
     // `cht` is the secret in the server's provisioning.jwt, which a provisioner has to know.
-    let token = &server.settings.network.claims.cht;
+    let token = &server.settings.network.claims.token;
     if server.has_fault(action, &ServerFault::WrongToken) || (!token.is_empty() && arguments.token != *token)
     {
         server.record.token_refusals += 1;

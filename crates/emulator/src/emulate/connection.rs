@@ -152,8 +152,8 @@ fn auth(credentials: &BrokerCredentials, settings: &EmulatorSettings, nonce: &[u
             let claims = &network.claims;
             auth.token = Some(network.jwt.clone());
             let of_token = || {
-                (!claims.chusr.is_empty() && !claims.chpwd.is_empty())
-                    .then(|| (claims.chusr.clone(), claims.chpwd.clone()))
+                (!claims.nats_user.is_empty() && !claims.nats_password.is_empty())
+                    .then(|| (claims.nats_user.clone(), claims.nats_password.clone()))
             };
             (auth.username, auth.password) = settings.user.clone().or_else(of_token).unzip();
         }

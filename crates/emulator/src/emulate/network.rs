@@ -150,7 +150,7 @@ impl Network {
     }
 
     pub(super) fn brokers(&self) -> Vec<String> {
-        let urls = self.claims.chu.split(',').map(str::trim);
+        let urls = self.claims.brokers.split(',').map(str::trim);
         urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
     }
 

@@ -163,7 +163,7 @@ fn every_rsa_digest_size_verifies() {
     for algorithm in [Algorithm::RS256, Algorithm::RS384, Algorithm::RS512] {
         let jwt = jsonwebtoken::encode(&Header::new(algorithm), &good_claims(), &key).unwrap();
         assert_eq!(
-            verify_provisioning(&jwt, &rsa_verify(), RECORDED).unwrap().cht,
+            verify_provisioning(&jwt, &rsa_verify(), RECORDED).unwrap().token,
             "s3cret",
             "{algorithm:?}"
         );
@@ -400,7 +400,7 @@ fn claims_that_are_no_object_are_refused() {
 #[test]
 fn null_counts_as_absent() {
     let claims = verify(&with("chs", json!(null))).unwrap();
-    assert!(!claims.chs);
+    assert!(!claims.is_secure);
     assert!(verify(&with("exp", json!(null))).unwrap().standard.exp.is_none());
 }
 

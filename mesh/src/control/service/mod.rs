@@ -161,10 +161,10 @@ pub(crate) async fn run(
     // Tells the vault what a restore has lost, for commands that only have the vault's socket.
     tasks.add("losses", &service, async |service| service.tell_vault_losses().await);
     tasks.add("version", &service, async |service| tell_version(&service.connections.state).await);
-    let overseer = tasks.supervise("service");
+    let supervisor = tasks.supervise("service");
 
     on_start(RunningService {
-        heartbeat: overseer.heartbeat(),
+        heartbeat: supervisor.heartbeat(),
         connection: service.connections.mesh.clone(),
         status: Arc::clone(&service.status),
         is_leader: service.is_leader.subscribe(),
@@ -172,9 +172,9 @@ pub(crate) async fn run(
 
     let ended = tokio::select! {
         () = stop => Ok(()),
-        ended = overseer.ended() => Err(MeshError::Fatal(ended.to_string())),
+        ended = supervisor.ended() => Err(MeshError::Fatal(ended.to_string())),
     };
-    overseer.stop(STOP_LIMIT).await;
+    supervisor.stop(STOP_LIMIT).await;
     ended
 }
 

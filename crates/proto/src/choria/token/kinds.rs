@@ -28,32 +28,29 @@ use crate::choria::token::bounded_for_message;
 #[serde(default)]
 pub struct ProvisioningClaims {
     /// The shared provisioning token in clear text. Secret.
-    #[serde(deserialize_with = "or_default")]
-    pub cht: String,
+    #[serde(rename = "cht", deserialize_with = "or_default")]
+    pub token: String,
     /// Protocol security. Current servers ignore it.
-    #[serde(deserialize_with = "or_default")]
-    pub chs: bool,
+    #[serde(rename = "chs", deserialize_with = "or_default")]
+    pub is_secure: bool,
     /// Brokers, separated by commas.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chu: String,
+    #[serde(rename = "chu", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub brokers: String,
     /// SRV domain for finding brokers.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chsrv: String,
-    /// Whether the server provisions by default.
-    #[serde(deserialize_with = "or_default")]
-    pub chpd: bool,
-    /// Path of the registration file.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chrd: String,
-    /// Paths of the facts files.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chf: String,
-    /// NATS user name.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chusr: String,
-    /// NATS password. Secret.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
-    pub chpwd: String,
+    #[serde(rename = "chsrv", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub srv_domain: String,
+    #[serde(rename = "chpd", deserialize_with = "or_default")]
+    pub provisions_by_default: bool,
+    #[serde(rename = "chrd", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub registration_file: String,
+    /// Paths, separated by colons.
+    #[serde(rename = "chf", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub facts_files: String,
+    #[serde(rename = "chusr", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub nats_user: String,
+    /// Secret.
+    #[serde(rename = "chpwd", deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
+    pub nats_password: String,
     /// Custom data: an object with sorted keys, or `None`.
     #[serde(deserialize_with = "sorted_object")]
     pub extensions: Option<Box<RawValue>>,

@@ -45,9 +45,9 @@ pub(super) const TESTS: &[Builtin] = &[
     Builtin("all", "", |call| Ok((!truths(call)?.contains(&false)).into())),
     Builtin("truthy falsy", "convert_bool", |call| {
         let word = call.input.as_str().unwrap_or_default().trim().to_lowercase();
-        let is_denial =
+        let spells_false =
             call.flag("convert_bool") && matches!(word.as_str(), "n" | "no" | "off" | "0" | "f" | "false");
-        let is_true = call.input.is_true() && !is_denial;
+        let is_true = call.input.is_true() && !spells_false;
         let passes = if call.name == "truthy" { is_true } else { !is_true };
         Ok(passes.into())
     }),
