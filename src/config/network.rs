@@ -1,8 +1,8 @@
 //! Checks the settings from choria.cfg: identity, security provider and brokers.
 //!
-//! `choria_cfg` parses the file. Here its values are combined with the YAML file and the environment, and
-//! stored in the [`Config`]. The *security provider* is Choria's term for the source of credentials: `file`,
-//! `puppet` and `certmanager` use certificates, and `choria` uses tokens.
+//! `choria_cfg` parses the file. Here its values are combined with the YAML file and the environment, and stored in
+//! the [`Config`]. Of Choria's security providers, `file`, `puppet` and `certmanager` use certificates, and
+//! `choria` uses tokens.
 //!
 //! Certificates go with version 1 of Choria's protocol, and tokens with version 2. Defaults follow those of
 //! Choria.

@@ -6,9 +6,8 @@
 //! a message takes a *slot*, whose number is the message's sequence number, and deleting the message frees the
 //! slot. Slots expire, so a crashed instance doesn't keep its slots.
 //!
-//! The requests share their code and their error type `CasFault` with those for key-value buckets. Here, `NoBucket`
-//! means that the governor's stream doesn't exist or is not accessible, and `Conflict` that another instance has taken
-//! a slot first.
+//! The requests share their code and their error type `CasFault` with those for key-value buckets. A missing or
+//! inaccessible stream is reported as `NoBucket`, and a slot that another instance has taken first as `Conflict`.
 
 use std::time::Duration;
 

@@ -21,8 +21,7 @@ use super::client::BrokerClient;
 /// Wait before subscribing again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Follows the link across reconnects. A *session* is the link's current connection, from which the client for
-/// requests and subscriptions is obtained. There is none while the link is disconnected.
+/// Follows the link across reconnects. There is no session while the link is disconnected.
 pub struct ClientWatch {
     pub(super) sessions: watch::Receiver<Option<Arc<dyn Session>>>,
 }

@@ -5,9 +5,8 @@
 //! they aren't lost when the actor restarts. Dry runs, which preflight checks request, may only use some of the slots
 //! and yield to real runs.
 //!
-//! A *slot* here is room for one running helper, and is unrelated to the slots of the canary rollout. A caller first
-//! takes one of `queue_permits` or `dry_run_permits` in the handle, and its task then waits here for a slot. `run.rs`
-//! starts the process or calls the provider.
+//! A caller first takes one of `queue_permits` or `dry_run_permits` in the handle, and its task then waits here for
+//! a slot. `run.rs` starts the process or calls the provider.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

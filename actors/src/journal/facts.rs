@@ -1,6 +1,6 @@
 //! Stores the encrypted facts of servers in their own table of the journal's file. Facts belong to a server's
-//! *snapshot*, the encrypted copy of what it reported and was sent, but are too large to keep in memory for a whole
-//! fleet. The modules `snapshot` and `servers` read and write them through [`JournalHandle`].
+//! snapshot, but are too large to keep in memory for a whole fleet. The modules `snapshot` and `servers` read and
+//! write them through [`JournalHandle`].
 //!
 //! Facts stay in memory only until they are on disk, or while there is no usable file. When the file is replaced,
 //! only the facts of servers that still have a snapshot are copied.

@@ -5,13 +5,8 @@
 //! knows what may have happened. *Material* is the encrypted input of the `configure` request, which is kept for as
 //! long as the request may have to be sent again.
 //!
-//! *Step* has two meanings. In an `Intent`, it is one of the attempt's own requests, such as `configure` or `restart`.
-//! A *provider step* (`RowChange::Step`, `Journal::steps`) changes another system, such as DNS, and is recorded so
-//! that it can be undone.
-//!
-//! A `SavedServer` is a server's entry in the roster, and an `AttemptRecord` is a finished attempt in the history.
-//! Neither is the record that `servers` keeps of a server. An attempt is *lost* if its actor or the process ended
-//! before the attempt had a result.
+//! Provider steps are recorded so that they can be undone. An attempt is recorded as lost if its actor or the
+//! process ended before the attempt had a result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

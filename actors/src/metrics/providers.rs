@@ -1,8 +1,7 @@
 //! The metrics of providers, and the metrics and log lines of the provider steps that provisioning attempts run.
 //!
-//! A *provider* is a long-running process that changes another system, such as DNS. A server's *ledger* has the state
-//! of its steps, and each `LedgerRecord` is one change of it. Labels come from the configuration and from the actions
-//! in the providers' schemas, so the number of series is bounded.
+//! Labels come from the configuration and from the actions in the providers' schemas, so the number of series is
+//! bounded.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;

@@ -2,11 +2,6 @@
 //!
 //! `AttemptResult` is the serialized summary of an `AttemptOutcome` (`outcome.rs`), without its details. `Lost` and
 //! `Running` describe attempts that have no outcome. The names are part of the API, so they never change.
-//!
-//! `Lost` is about the attempt, and is unrelated to a server that did not come back. `Busy` and `Elsewhere` both mean
-//! that another process has the server. With `Busy`, the server has refused a request, because another provisioner
-//! holds Choria's provisioning lock. With `Elsewhere`, the attempt did nothing, because it could not get our cluster's
-//! claim.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

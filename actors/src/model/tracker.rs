@@ -4,8 +4,7 @@
 //! Instances of different releases exchange these types, so serialized names never change, and new fields need a
 //! default.
 //!
-//! `CredentialsView` counts all servers, `CredentialView` describes one server, and `OwnCredential` is one of
-//! Quartermaster's credentials. The file also has the fixes that are suggested when one of the latter expires.
+//! The file also has the fixes that are suggested when one of Quartermaster's own credentials expires.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! Preflight checks: predict what would happen to a running server if it were reprovisioned now.
 //!
-//! A check repeats the decisions of a provisioning attempt on the server's *snapshot*, the encrypted copy of what it
-//! reported and was sent last time. It sends nothing to the server, and runs no provider step. `preflight/forecast`
-//! runs the checks for renewal, and `quartermaster diff` for operators (docs/diff.md).
+//! A check repeats the decisions of a provisioning attempt on the server's snapshot. It sends nothing to the
+//! server, and runs no provider step. `preflight/forecast` runs the checks for renewal, and `quartermaster diff`
+//! for operators (docs/diff.md).
 //!
 //! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
 //! whether the server's provisioning.jwt still leads to our brokers.

@@ -3,8 +3,7 @@
 //!
 //! [`decide`] is a pure function, whose inputs `state.rs` gathers. It checks in turn whether a renewal is wanted,
 //! whether the server has an [`Obstacle`], and whether it has to wait. It doesn't read a server's answer to the
-//! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
-//! overrides most obstacles and delays.
+//! authorization check, which could be forged. An emergency renewal overrides most obstacles and delays.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;

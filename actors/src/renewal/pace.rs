@@ -4,8 +4,7 @@
 //! (`failure_limit.rs`) with *slow start*: renewal begins with one server, and concurrency grows with each success. A
 //! failure, a rollback, a new revision of helper and configuration, and any interruption reset concurrency to one.
 //!
-//! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
-//! of a server whose credentials are about to expire.
+//! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal.
 
 use std::collections::HashSet;
 use std::sync::Arc;

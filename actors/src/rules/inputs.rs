@@ -3,9 +3,6 @@
 //! Provisioning attempts use that to tell which failures of the rules the server itself may have caused, and
 //! preflight checks to tell which stored data they need. The answers come from the references in expressions, and may
 //! include rules that a server would not reach.
-//!
-//! In this file, `inventory` is Choria's RPC action that returns facts and version. It is unrelated to the operator's
-//! inventory, in which the rules' `lookup` finds a server's `row` by the *lookup key*, an expression.
 
 use quartermaster_kit::provider::Segment;
 use quartermaster_proto::choria::Identity;

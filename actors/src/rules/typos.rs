@@ -4,7 +4,7 @@
 //! Choria ignores a setting that it doesn't know, and `{{ … }}` is ordinary text, so both mistakes would otherwise
 //! only show on a server. `choria-settings.txt` has the names that Choria 0.30 reads.
 //!
-//! A *key* is the path of a value in the file, which the warning names.
+//! Each warning names the path of its value in the file.
 
 use quartermaster_common::config::Faults;
 use quartermaster_common::config::setting::join;

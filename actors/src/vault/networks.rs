@@ -3,7 +3,7 @@
 //! A `KnownNetwork` is what our own files say about one network: its collectives, its CA or issuer, and our client
 //! identity there. The rules and the checks of a configuration (`reply`) call these methods to pick the network to
 //! which that configuration sends its server. In them, `self` is the network `default`, which holds the others in
-//! `declared` and is also the fallback. A network is *monitored* if we have a connection to it.
+//! `declared` and is also the fallback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,9 +9,8 @@
 //! here before it expires in the bucket. A renewal only replaces a value that this process wrote. Deleting a key
 //! therefore frees its host: the attempt renews its claim before it sends `configure`, and notices the loss then.
 //!
-//! A key's *revision* (`seq`) is its sequence number in the bucket, on which compare-and-set depends. A host's
-//! `Commitment` is *made* once `configure` may have been sent. The claim then says `Committed`, so that a restarted
-//! instance doesn't configure the host a second time.
+//! A host's `Commitment` is *made* once `configure` may have been sent. The claim then says `Committed`, so that a
+//! restarted instance doesn't configure the host a second time.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

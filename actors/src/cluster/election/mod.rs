@@ -12,9 +12,6 @@
 //! after its start to create its streams.
 //!
 //! This file has the handle and what it reports. `plan.rs` has the state machine, and `elector.rs` runs it.
-//!
-//! In this module, a *renewal* is a write by which the leader keeps its key, and has nothing to do with the credentials
-//! of servers. Another instance is *heard* when this one sees it write the key, or try to.
 
 mod elector;
 mod plan;

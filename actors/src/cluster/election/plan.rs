@@ -4,8 +4,8 @@
 //! An instance leads after two successful writes in a row, until the first write that fails. Two writes are needed
 //! because the connection may be lost right after the first.
 //!
-//! The leader keeps its key by writing it again, which is a *renewal* here. The other instances *hear* these renewals.
-//! Each write gets a *revision* (`seq`) from the broker, and only succeeds if it names the key's current revision.
+//! The leader renews its key by writing it again, which the other instances observe. Each write gets a revision
+//! from the broker, and only succeeds if it names the key's current revision.
 //!
 //! Leadership also ends three quarters of the TTL after the last successful write was sent, so a frozen leader
 //! stops before another can get the key. A suspended virtual machine whose clock stands still can't notice that.

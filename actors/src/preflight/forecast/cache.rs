@@ -1,9 +1,9 @@
 //! Caches the result of each server's latest preflight check. The loop in `preflight/forecast/` fills the cache, and renewal
 //! decisions and reports read it. Results are not stored, because each instance can compute them again.
 //!
-//! A result depends on the server's *snapshot*, the copy of its last provisioning attempt, and on inputs that all
-//! servers share, such as the rules and our keys. A new snapshot removes the result. New shared inputs only make it
-//! *stale*: the server is queued for another check, and the old result stays readable until then.
+//! A result depends on the server's snapshot, and on inputs that all servers share, such as the rules and our keys.
+//! A new snapshot removes the result. New shared inputs only make it *stale*: the server is queued for another
+//! check, and the old result stays readable until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

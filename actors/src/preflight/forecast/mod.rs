@@ -1,8 +1,8 @@
 //! The renewal forecast: keeps the latest preflight check of every server up to date.
 //!
 //! A preflight check predicts what would happen if a server were reprovisioned now. The module `preflight` computes
-//! it from the server's *snapshot*, the encrypted copy of what the server reported and was sent. This module decides
-//! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server.
+//! it from the server's snapshot. This module decides when checks run: in a background loop, when an operator asks,
+//! and just before renewal reprovisions a server.
 //!
 //! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All results
 //! become stale when their shared inputs change: the rules, their lookup table, the helper, our configuration and keys,

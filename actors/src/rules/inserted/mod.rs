@@ -3,9 +3,8 @@
 //! For example, a rule writes `${…}` into a line of an action policy. A server that reports a fact with a line break
 //! could then add a line that allows any caller.
 //!
-//! Every evaluation of a rule is checked here, and so is each cell of an inventory file when that is read. This file
-//! picks the check for each part of the response, by how Choria parses that part. An [`Insertion`] is one inserted
-//! value with the text around it.
+//! Every evaluation of a rule is checked here, and so is each cell of an inventory file when that is read. This
+//! file picks the check for each part of the response, by how Choria parses that part.
 //!
 //! Values that operators control, such as inventory cells, are trusted, and may be syntax if they fill a whole text or
 //! item. A value that a server reports may never be syntax. See docs/rules.md#inserted-values.

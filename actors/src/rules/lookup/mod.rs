@@ -1,7 +1,7 @@
 //! The section `lookup` of the rules: finds a server in the deployment's inventory, which is a file or an HTTP API.
 //!
-//! [`LookupSettings`] is the section as it is written, and [`RowLookup`] the opened inventory. When a rule or a provider
-//! step reads `row`, the lookup evaluates a *key*, by default the server's name, and returns the entry with that key.
+//! When a rule or a provider step reads `row`, the lookup evaluates a *key*, by default the server's name, and
+//! returns the entry with that key.
 //!
 //! `row` is only null if the inventory doesn't list the server. An ambiguous or unreadable entry is an error.
 

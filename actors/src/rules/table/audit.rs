@@ -1,7 +1,7 @@
 //! Warns about inventory values that the rules would fail on or may misread, before their servers arrive.
 //!
-//! The readers of each format pass every *cell* (one value of a row) to `CellAudit`, and `file.rs` reports its
-//! warnings. The audit rejects nothing, and its messages don't contain cells, which may be secret.
+//! The readers of each format pass every cell to `CellAudit`, and `file.rs` reports its warnings. The audit rejects
+//! nothing, and its messages don't contain cells, which may be secret.
 //!
 //! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`. It can
 //! be evaluated without a server, so that a cell such as `AMS` gets a warning.

@@ -5,8 +5,6 @@
 //! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
 //! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
 //!
-//! A row's *key* is the value by which it is found, usually a server's name.
-//!
 //! The audit (`audit.rs`) adds warnings about values that the rules may misread, and about columns that no row has.
 
 use std::path::{Path, PathBuf};

@@ -7,8 +7,7 @@
 //! fails.
 //!
 //! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of an Ansible inventory.
-//! `yaml` is converted to JSON first. `file` reads a table from disk and reports its problems. A *page* is the object
-//! in which an API wraps its rows, with fields such as their total.
+//! `yaml` is converted to JSON first. `file` reads a table from disk and reports its problems.
 
 mod ansible;
 mod audit;

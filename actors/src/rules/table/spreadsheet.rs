@@ -7,8 +7,8 @@
 //! Text that may name a server without giving it a row is marked as unparsed. If such a server has no other row, its
 //! lookup fails instead of finding it unknown.
 //!
-//! The *key* is the value by which a server's row is found, usually its name. Without `lookup.column`, its column is
-//! guessed from the usual titles in `KEY_COLUMNS`.
+//! Without `lookup.column`, the column by which a server's row is found is guessed from the usual titles in
+//! `KEY_COLUMNS`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

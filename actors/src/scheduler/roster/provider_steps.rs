@@ -2,10 +2,9 @@
 //! systems, such as DNS, so a server stays in the roster until its steps are final or undone. The server is not
 //! provisioned from scratch before they are undone.
 //!
-//! A server's *ledger* records its steps, and `Ledger::left` returns those that must be undone if provisioning
-//! fails. The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure`
-//! that may have arrived, or only to undo. Steps that will not be undone are handed to the `Scheduler`, which
-//! logs them.
+//! A server's ledger records its steps, and `Ledger::left` returns those that must be undone if provisioning fails.
+//! The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure` that may
+//! have arrived, or only to undo. Steps that will not be undone are handed to the `Scheduler`, which logs them.
 
 use std::time::Instant;
 

@@ -5,7 +5,7 @@
 //! depends on something unknown is a warning and not an error.
 //!
 //! Servers log in with a certificate, or with a seed and a token that goes back to the organisation's issuer.
-//! A *provider* here is Choria's security plugin: `choria` for tokens, `file` for certificates.
+//! Choria's security provider is `choria` for tokens, and `file` for certificates.
 
 mod certificates;
 mod destination;
