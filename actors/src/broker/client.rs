@@ -18,7 +18,7 @@ use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 
 use super::LinkHandle;
 use super::bucket::{self, BucketFault, BucketProperties, BucketSpec, CreateFailure};
-use super::subscriptions::Items;
+use super::subscriptions::{Items, SubscriptionError};
 use super::values::{BucketValue, ValueWatch};
 
 pub type ClientFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
@@ -102,7 +102,7 @@ impl BrokerClient for NatsClient {
         Box::pin(async {
             let store = jetstream::new(self.0.clone()).get_key_value(bucket).await?;
             let watch = store.watch_with_history(keys).await?;
-            Ok(watch.map(|entry| entry.map_err(|error| error.to_string())).boxed())
+            Ok(watch.map(|entry| entry.map_err(|error| SubscriptionError::Client(error.into()))).boxed())
         })
     }
 

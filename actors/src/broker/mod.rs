@@ -63,7 +63,7 @@ pub use servers::{
 pub(crate) use settings::ConnectFailure;
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, listen, watch_with_starts};
-pub use subscriptions::{Items, KvWatchEvent, watch_rebuilding};
+pub use subscriptions::{Items, KvWatchEvent, SubscriptionError, watch_rebuilding};
 pub(crate) use values::watch_values;
 pub use values::{BucketValue, ValueWatch};
 

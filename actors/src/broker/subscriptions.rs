@@ -125,15 +125,31 @@ pub(crate) fn watch_with_starts(
         }
     });
 
-    let to_kv_seen = |entry: Result<Option<kv::Entry>, String>| match entry {
+    let to_kv_seen = |entry: Result<Option<kv::Entry>, SubscriptionError>| match entry {
         Ok(entry) => entry.map(Box::new).map(KvWatchEvent::Entry),
-        Err(why) => Some(KvWatchEvent::Rebuilt { why }),
+        Err(error) => Some(KvWatchEvent::Rebuilt { why: error.to_string() }),
     };
     entries.map(to_kv_seen).boxed()
 }
 
-/// A stream whose errors say why it was interrupted.
-pub type Items<T> = BoxStream<'static, Result<T, String>>;
+/// Why a subscription or a watch was interrupted.
+#[derive(Debug, thiserror::Error)]
+pub enum SubscriptionError {
+    #[error(transparent)]
+    Client(async_nats::Error),
+    #[error("the subscription ended")]
+    Ended,
+    #[error("the connection changed")]
+    ConnectionChanged,
+    #[error("cannot read the revision of a value: {0}")]
+    Revision(#[source] async_nats::Error),
+    #[error("some updates to the bucket were not delivered by the broker")]
+    MissedUpdates,
+    #[error("the broker sent a value from another bucket")]
+    OtherBucket,
+}
+
+pub type Items<T> = BoxStream<'static, Result<T, SubscriptionError>>;
 
 /// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream
 /// contains those errors and never ends.
@@ -149,7 +165,7 @@ where
         let subscribed = match state.current.take() {
             Some(items) => Ok(items),
             None => match state.clients.session().await.and_then(Session::broker_client) {
-                Some(client) => (state.subscribe)(client).await.map_err(|error| error.to_string()),
+                Some(client) => (state.subscribe)(client).await.map_err(SubscriptionError::Client),
                 // The link has shut down.
                 None => pending().await,
             },
@@ -163,8 +179,8 @@ where
         };
 
         let item = tokio::select! {
-            item = items.next() => item.unwrap_or_else(|| Err("the subscription ended".to_owned())),
-            () = state.clients.changed() => Err("the connection changed".to_owned()),
+            item = items.next() => item.unwrap_or(Err(SubscriptionError::Ended)),
+            () = state.clients.changed() => Err(SubscriptionError::ConnectionChanged),
         };
 
         // After an error the stream is dropped, so that the next step subscribes again.

@@ -15,7 +15,7 @@ use async_nats::{Client, jetstream};
 use bytes::Bytes;
 use futures::StreamExt as _;
 
-use super::subscriptions::{ClientWatch, Items, on_every_connection};
+use super::subscriptions::{ClientWatch, Items, SubscriptionError, on_every_connection};
 
 /// Interval of the broker's heartbeats. The watch starts again if two of them are missing.
 const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ impl ValueWatch {
         let messages = created?.messages().await?;
         let numbered = messages.zip(futures::stream::iter(1..));
         let values = numbered.map(move |(message, number)| {
-            let message = message.map_err(|error| error.to_string())?;
+            let message = message.map_err(|error| SubscriptionError::Client(error.into()))?;
             read_value(&message, number, &prefix)
         });
         Ok(values.boxed())
@@ -91,12 +91,16 @@ impl ValueWatch {
 }
 
 /// Converts a message of the consumer. `number` counts those that have arrived, from 1, and so reveals a gap.
-fn read_value(message: &jetstream::Message, number: u64, prefix: &str) -> Result<BucketValue, String> {
-    let info = message.info().map_err(|error| format!("cannot read the revision of a value: {error}"))?;
+fn read_value(
+    message: &jetstream::Message,
+    number: u64,
+    prefix: &str,
+) -> Result<BucketValue, SubscriptionError> {
+    let info = message.info().map_err(SubscriptionError::Revision)?;
     if info.consumer_sequence != number {
-        return Err("some updates to the bucket were not delivered by the broker".to_owned());
+        return Err(SubscriptionError::MissedUpdates);
     }
 
-    let key = message.subject.strip_prefix(prefix).ok_or("the broker sent a value from another bucket")?;
+    let key = message.subject.strip_prefix(prefix).ok_or(SubscriptionError::OtherBucket)?;
     Ok(BucketValue { key: key.to_owned(), value: message.payload.clone(), revision: info.stream_sequence })
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, SelectAll};
+use quartermaster_common::supervise::TaskResult;
 use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::subject::is_inbox;
@@ -63,7 +64,7 @@ struct RequestServer {
 }
 
 /// Answers requests on every new connection. Returns only if the link has shut down.
-pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
+pub(super) async fn serve(service: Arc<ServiceShared>) -> TaskResult {
     let server = RequestServer {
         service,
         commands: Arc::new(Semaphore::new(MAX_COMMANDS)),
@@ -90,7 +91,7 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
         tokio::time::sleep(SUBSCRIBE_AGAIN_AFTER).await;
     }
 
-    Err("the connection to the broker was closed permanently".to_owned())
+    Err("the connection to the broker was closed permanently".into())
 }
 
 impl RequestServer {

@@ -418,7 +418,7 @@ async fn a_task_is_restarted_when_it_returns_fails_or_panics() {
         async move {
             match start {
                 0 => Ok(()),
-                1 => Err("no answer".to_owned()),
+                1 => Err("no answer".into()),
                 2 => panic!("on purpose"),
                 _ => std::future::pending().await,
             }

@@ -57,6 +57,7 @@ use tokio::sync::watch;
 
 use self::probe::CertificateProbe;
 use self::refusal::{Refusal, RefusalKind};
+use crate::local::tasks::TaskError;
 
 /// Timeout of a request to JetStream.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -370,7 +371,7 @@ impl BrokerConnection {
     }
 
     /// Keeps a gauge at 1 while there is a connection. Never ends.
-    pub(crate) async fn export_connection(self, gauge: prometheus::IntGauge) -> Result<(), String> {
+    pub(crate) async fn export_connection(self, gauge: prometheus::IntGauge) -> Result<(), TaskError> {
         loop {
             gauge.set(self.is_connected().into());
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -24,6 +24,7 @@ use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
 use crate::broker::seen::SeenVersions;
+use crate::local::tasks::TaskError;
 
 /// How often the seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ pub(super) async fn follow_assignments(
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Option<Arc<Membership>>,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let is_pinned = !pins.is_empty();
     let reads_all_nodes = membership.is_none();
     let only_node = if reads_all_nodes { None } else { Some(node.name.as_str()) };
@@ -49,7 +50,7 @@ pub(super) async fn follow_assignments(
     loop {
         let changes = tokio::select! {
             changes = watcher.next() => changes,
-            () = &mut saving => return Err("the task that saves the last seen versions has stopped".to_owned()),
+            () = &mut saving => return Err(TaskError::SavingVersionsStopped),
         };
 
         for change in changes {
@@ -81,7 +82,7 @@ pub(super) async fn follow_consumers(
     pins: Vec<PublicNkey>,
     membership: Arc<Membership>,
     seen_versions: SeenVersions,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let mut provider = membership.provider.subscribe();
     while provider.wait_for(Option::is_some).await.is_ok() {
         membership.wait_for_provider_role().await;
@@ -233,7 +234,7 @@ const PHASE_RANGE_SECONDS: u64 = 60;
 const MODULES_PER_PHASE: u64 = 32;
 
 /// Runs a task for each assigned module.
-pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
+pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), TaskError> {
     let mut tasks = JoinSet::new();
     let mut running = BTreeSet::new();
     let mut sweep = tokio::time::interval(SWEEP_EVERY);
@@ -255,7 +256,7 @@ pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
         changed = tokio::select! {
             () = node.wake.modules.notified() => node.take_changed_modules(),
             Some(ended) = tasks.join_next() => {
-                let module = ended.map_err(|_| "the task that processes a module stopped unexpectedly".to_owned())?;
+                let module = ended.map_err(|_| TaskError::ModuleStopped)?;
                 running.remove(&module);
                 node.forget(&module);
                 // It may have been assigned again in the meantime.

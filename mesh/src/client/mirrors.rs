@@ -26,6 +26,7 @@ use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
 use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEntry};
+use crate::local::tasks::TaskError;
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);
@@ -132,7 +133,7 @@ impl Mirror {
 }
 
 /// Mirrors exactly the buckets that the registry names and modules need.
-pub(super) async fn mirror_buckets(node: Arc<Node>, connection: BrokerConnection) -> Result<(), String> {
+pub(super) async fn mirror_buckets(node: Arc<Node>, connection: BrokerConnection) -> Result<(), TaskError> {
     let keys = format!("{}.>", esc(&node.name));
     let mut watchers: BTreeMap<Bucket, BucketWatcher> = BTreeMap::new();
 
@@ -322,7 +323,7 @@ pub(super) async fn mirror_registry(
     node: Arc<Node>,
     connection: BrokerConnection,
     pins: Vec<PublicNkey>,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let mut watcher = BucketWatcher::new(connection.clone(), key::REGISTRY, ">", node.seen_versions.clone());
     let mut entries: BTreeMap<Kind, RegistryEntry> = BTreeMap::new();
     // Modules only get a complete registry, because a part of it may lack the kinds that they read.

@@ -17,6 +17,7 @@ use quartermaster_mesh_proto::report::{MissingReason, MissingValue, Outcome, Rep
 use tokio::time::{Instant, sleep};
 
 use super::{Node, NodeState, engine};
+use crate::local::tasks::TaskError;
 
 /// The pauses between requests to the engine grow between these two while a removal is unfinished.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -50,14 +51,14 @@ impl<'a> RemovalProgress<'a> {
 }
 
 /// Polls the engine for the modules that it still has, and updates the leftovers.
-pub(super) async fn follow_removals(node: Arc<Node>, socket: PathBuf) -> Result<(), String> {
+pub(super) async fn follow_removals(node: Arc<Node>, socket: PathBuf) -> Result<(), TaskError> {
     // Wait for all assignments, or a module would seem to have lost a plan that has only not arrived yet. A
     // removal or a restore of the broker ends the wait too, because after a restore they count as incomplete
     // for minutes.
     let mut has_assignments = node.has_assignments.subscribe();
     tokio::select! {
         loaded = has_assignments.wait_for(|is_loaded| *is_loaded) => {
-            loaded.map_err(|error| error.to_string())?;
+            loaded.map_err(TaskError::other)?;
         }
         () = node.wake.removals.notified() => {}
     }

@@ -30,6 +30,7 @@ use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node, NodeState};
 use crate::broker::seen::SeenVersions;
 use crate::broker::{BrokerConnection, StreamEvent, watch};
+use crate::local::tasks::TaskError;
 use crate::signer::SigningNkey;
 
 /// Capacity of the channel for the vault's change notifications.
@@ -338,7 +339,7 @@ pub(super) async fn ask_vault(
     node: Arc<Node>,
     connection: BrokerConnection,
     key: SigningNkey,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let client = VaultClient::new(connection.clone(), key);
     let now = node.timers.now();
     node.state().secrets.start_over(now);
@@ -371,8 +372,7 @@ pub(super) async fn ask_vault(
 
         tokio::select! {
             () = node.wake.vault.notified() => {}
-            () = &mut watching => return Err("the task that watches the vault for changed secrets has \
-                stopped".to_owned()),
+            () = &mut watching => return Err(TaskError::VaultWatchStopped),
             Some((name, answer, context)) = open.next() => node.vault_answered(name, answer, context),
             Some(event) = changes.recv() => handle_notification(&node, &event),
             _ = connects.changed() => node.vault_event(SecretEvent::Reconnected),

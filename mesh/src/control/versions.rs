@@ -22,6 +22,7 @@ use crate::broker::auth::Connections;
 use crate::broker::entries::read_entries;
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// How long to wait for another instance of `serve` after a reply.
@@ -126,8 +127,8 @@ async fn oldest_stated_version(state: &BrokerConnection) -> Result<Option<Progra
 }
 
 /// Replies with the version of this instance of `serve`. Never ends without an error.
-pub(super) async fn tell_version(state: &BrokerConnection) -> Result<(), String> {
-    let mut requests = state.client().subscribe(SERVE_VERSION).await.map_err(|error| error.to_string())?;
+pub(super) async fn tell_version(state: &BrokerConnection) -> Result<(), TaskError> {
+    let mut requests = state.client().subscribe(SERVE_VERSION).await?;
 
     while let Some(request) = requests.next().await {
         // This account may write to buckets, so it must only reply to inboxes.
@@ -138,5 +139,5 @@ pub(super) async fn tell_version(state: &BrokerConnection) -> Result<(), String>
             .await
             .or_log("send a reply");
     }
-    Err("the subscription ended".to_owned())
+    Err(TaskError::SubscriptionEnded)
 }

@@ -11,6 +11,8 @@ use futures::stream::FuturesUnordered;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep_until};
 
+use super::tasks::TaskError;
+
 /// Mode of a socket's directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
@@ -63,9 +65,9 @@ pub(crate) async fn serve<F: Future<Output = ()>>(
     max_connections: usize,
     is_allowed: impl Fn(u32) -> bool,
     handle: impl Fn(UnixStream) -> F,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let listener = socket.try_clone().and_then(UnixListener::from_std);
-    let listener = listener.map_err(|error| format!("could not listen on the socket: {error}"))?;
+    let listener = listener.map_err(TaskError::Listen)?;
 
     let accept = || async { listener.accept().await.map(|(stream, _)| stream) };
     let begin = |stream: UnixStream| match stream.peer_cred() {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_common::supervise::TaskResult;
 use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
 
@@ -51,7 +52,7 @@ struct Offer {
 type NextInput<'a> = LocalBoxFuture<'a, PlanInput>;
 
 /// Takes part in the election until this instance hands over. Every start begins as a candidate.
-pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String> {
+pub(super) async fn take_part(shared: Arc<ElectionShared>) -> TaskResult {
     let ElectorSettings { key, link, control, delay_factor, .. } = &shared.settings;
     // An earlier run of this task may have been the leader, but this one has won nothing yet.
     control.lead(false);

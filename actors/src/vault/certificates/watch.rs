@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use quartermaster_common::clock;
-use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, TaskResult, task};
 use quartermaster_common::text::chain;
 use quartermaster_vault_client::TokenLife;
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ impl PkiWatch {
         self.0.lock()
     }
 
-    async fn run(self, vault: VaultHandle) -> Result<(), String> {
+    async fn run(self, vault: VaultHandle) -> TaskResult {
         loop {
             let delay = match vault.remote_ca().await {
                 Ok(Some(remote)) => {

@@ -181,6 +181,9 @@ impl RestartPolicy {
 /// A task only receives pings and stops.
 const MAILBOX: usize = 4;
 
+/// Each task has an error type of its own. The supervisor reports the error's text, without its sources.
+pub type TaskResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
 /// Creates a child that runs an async function. `run` is called for each start.
 ///
 /// The task fails if its future returns an error or panics, and is replaced if its thread is blocked. The
@@ -191,7 +194,7 @@ pub fn task<F>(
     run: impl Fn() -> F + Send + Sync + 'static,
 ) -> ChildSpec<Task>
 where
-    F: Future<Output = Result<(), String>> + 'static,
+    F: Future<Output = TaskResult> + 'static,
 {
     ChildSpec::new(Slot::new(name, 1), policy, move |notice| Task { work: Some(Box::pin(run())), notice })
 }
@@ -199,7 +202,7 @@ where
 /// The actor that runs a [`task`].
 pub struct Task {
     /// `None` once it was started.
-    work: Option<LocalBoxFuture<'static, Result<(), String>>>,
+    work: Option<LocalBoxFuture<'static, TaskResult>>,
     notice: ExitNotice,
 }
 
@@ -211,7 +214,7 @@ impl Actor for Task {
         let Some(work) = self.work.take() else { return };
         ctx.spawn(wrap_future::<_, Self>(work).map(|result, task, ctx| {
             if let Err(error) = result {
-                task.notice.fail(error);
+                task.notice.fail(error.to_string());
             }
             ctx.stop();
         }));

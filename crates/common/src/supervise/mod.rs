@@ -20,7 +20,7 @@ mod slot;
 mod watchdog;
 
 pub(crate) use child::PingOutcome;
-pub use child::{ChildSpec, RestartPolicy, SupervisedChild, Task, task};
+pub use child::{ChildSpec, RestartPolicy, SupervisedChild, Task, TaskResult, task};
 #[cfg(feature = "testing")]
 pub use endings::{Ending, Force, force, release_blocked_threads};
 pub use handle::{ActorEnding, ChildSnapshot, ChildState, SupervisionSnapshot, SupervisorHandle};

@@ -206,7 +206,7 @@ impl FaultKind {
     }
 
     /// The fault with this argument. `Ok(None)`: each server draws its own malformation.
-    fn parse_argument(&self, argument: Option<&str>) -> Result<Option<ServerFault>, String> {
+    fn parse_argument(&self, argument: Option<&str>) -> Result<Option<ServerFault>, FaultPlanError> {
         let fault = match (&self.argument, argument) {
             (Argument::None(fault), None) => Some(fault.clone()),
             (Argument::None(_), Some(_)) => None,
@@ -250,14 +250,36 @@ pub(super) struct DrawnFault {
     pub(super) occurred: u32,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum FaultPlanError {
+    #[error(
+        "fault `{entry}` does not say which servers it affects: use {entry}=0.1, {entry}=all or {entry}=@identity"
+    )]
+    NoTargets { entry: String },
+    #[error("`{text}` in fault `{entry}` must be a fraction between 0 and 1, `all` or `@identity`")]
+    BadTargets { entry: String, text: String },
+    #[error("unknown fault `{name}`{hint}")]
+    UnknownFault { name: String, hint: String },
+    #[error("`{argument}` is not a valid argument for fault `{fault}`: expected {expected}")]
+    BadArgument { fault: String, argument: String, expected: String },
+    #[error("unknown action `{action}` in fault `{entry}`{hint}")]
+    UnknownAction { entry: String, action: String, hint: String },
+    #[error("fault `{fault}` cannot be limited to action `{action}`: it only affects the reply to {only}")]
+    OtherAction { fault: String, action: &'static str, only: &'static str },
+    #[error(
+        "fault `{fault}` cannot be limited to action `{action}`: it affects the whole server, not individual replies"
+    )]
+    WholeServer { fault: String, action: &'static str },
+}
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FaultPlan {
     entries: Vec<FaultEntry>,
 }
 
 impl FaultPlan {
-    /// Parses a plan. An empty string is a plan without faults. The error says what would be valid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Parses a plan. An empty string is a plan without faults.
+    pub fn parse(text: &str) -> Result<Self, FaultPlanError> {
         let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         Ok(Self { entries: entries.map(parse_entry).collect::<Result<_, _>>()? })
     }
@@ -289,11 +311,9 @@ impl FaultPlan {
     }
 }
 
-fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
+fn parse_entry(entry: &str) -> Result<FaultEntry, FaultPlanError> {
     let Some((what, targets)) = entry.split_once('=') else {
-        return Err(format!(
-            "fault `{entry}` does not say which servers it affects: use {entry}=0.1, {entry}=all or {entry}=@identity"
-        ));
+        return Err(FaultPlanError::NoTargets { entry: entry.to_owned() });
     };
     // The short form `facts=2MiB` applies to all servers.
     if what == "facts" && parse_size(targets).is_some() {
@@ -314,24 +334,25 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let targets = parse_targets(entry, targets)?;
     let Some(action) = action else { return Ok(FaultEntry { fault, action: None, targets }) };
     let Some(action) = ACTIONS.iter().copied().find(|known| *known == action) else {
-        return Err(format!(
-            "unknown action `{action}` in fault `{entry}`{}",
-            hint(near(action, ACTIONS.iter().copied()))
-        ));
+        let hint = hint(near(action, ACTIONS.iter().copied()));
+        return Err(FaultPlanError::UnknownAction {
+            entry: entry.to_owned(),
+            action: action.to_owned(),
+            hint,
+        });
     };
     let only = match &fault {
         Some(ServerFault::Malformed(malformation)) => malformation.action().filter(|only| *only != action),
         _ => None,
     };
-    let why = match only {
-        Some(only) => format!("it only affects the reply to {only}"),
-        None if per_action => return Ok(FaultEntry { fault, action: Some(action), targets }),
-        None => "it affects the whole server, not individual replies".to_owned(),
-    };
-    Err(format!("fault `{name}` cannot be limited to action `{action}`: {why}"))
+    match only {
+        Some(only) => Err(FaultPlanError::OtherAction { fault: name.to_owned(), action, only }),
+        None if per_action => Ok(FaultEntry { fault, action: Some(action), targets }),
+        None => Err(FaultPlanError::WholeServer { fault: name.to_owned(), action }),
+    }
 }
 
-fn parse_targets(entry: &str, text: &str) -> Result<FaultTargets, String> {
+fn parse_targets(entry: &str, text: &str) -> Result<FaultTargets, FaultPlanError> {
     let targets = if text == "all" {
         Some(FaultTargets::Share(1.0))
     } else if text.starts_with('@') {
@@ -344,22 +365,21 @@ fn parse_targets(entry: &str, text: &str) -> Result<FaultTargets, String> {
     } else {
         text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(FaultTargets::Share)
     };
-    targets.ok_or_else(|| {
-        format!("`{text}` in fault `{entry}` must be a fraction between 0 and 1, `all` or `@identity`")
-    })
+    targets.ok_or_else(|| FaultPlanError::BadTargets { entry: entry.to_owned(), text: text.to_owned() })
 }
 
-fn parse_malformation(name: &str) -> Result<Malformation, String> {
+fn parse_malformation(name: &str) -> Result<Malformation, FaultPlanError> {
     Malformation::from_str(name, false).map_err(|_| {
         let malformations = Malformation::value_variants().iter().map(|kind| kind.name());
         let known: Vec<_> = FAULTS.iter().map(|kind| kind.name.to_owned()).chain(malformations).collect();
-        format!("unknown fault `{name}`{}", hint(near(name, known.iter().map(String::as_str))))
+        let hint = hint(near(name, known.iter().map(String::as_str)));
+        FaultPlanError::UnknownFault { name: name.to_owned(), hint }
     })
 }
 
-fn bad_argument(fault: &str, argument: Option<&str>, expected: &str) -> String {
-    let argument = argument.unwrap_or_default();
-    format!("`{argument}` is not a valid argument for fault `{fault}`: expected {expected}")
+fn bad_argument(fault: &str, argument: Option<&str>, expected: &str) -> FaultPlanError {
+    let argument = argument.unwrap_or_default().to_owned();
+    FaultPlanError::BadArgument { fault: fault.to_owned(), argument, expected: expected.to_owned() }
 }
 
 fn parse_duration(text: &str) -> Option<Duration> {
@@ -482,7 +502,7 @@ mod tests {
             ),
         ];
         for (plan, expected) in cases {
-            assert_eq!(FaultPlan::parse(plan).unwrap_err(), expected);
+            assert_eq!(FaultPlan::parse(plan).unwrap_err().to_string(), expected);
         }
     }
 

@@ -23,7 +23,7 @@ pub(crate) mod server;
 mod tests;
 
 pub use self::server::{EmulatedServer, ServerAction};
-pub use fault::{FAULTS, FaultPlan};
+pub use fault::{FAULTS, FaultPlan, FaultPlanError};
 pub(crate) use fleet::FleetError;
 pub use fleet::{EmulatorSettings, Fleet, ServerReport};
 pub use network::Network;

@@ -21,6 +21,7 @@ use super::{RecordAction, RecordBucket, RecordFault, RecordTask};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::{BrokerConnection, DeliverPolicy, StreamFilter, read_all};
 use crate::client::Node;
+use crate::local::tasks::TaskError;
 
 /// Maximum number of modules whose writes wait for an acknowledgement.
 const MAX_OPEN: usize = 64;
@@ -35,7 +36,7 @@ const MAX_BYTES: usize = 256 * 1024 * 1024;
 pub(in crate::client) async fn write_records(
     node: Arc<Node>,
     connection: BrokerConnection,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let mut writes = FuturesUnordered::new();
     let mut reads = FuturesUnordered::new();
     let mut failures = 0;

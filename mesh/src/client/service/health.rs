@@ -31,6 +31,7 @@ use crate::broker::BrokerConnection;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
@@ -43,7 +44,7 @@ pub(super) async fn serve_health(
     node: Arc<Node>,
     connection: BrokerConnection,
     settings: Settings,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
     let subscribe = || async { connection.client().subscribe(subject.clone()).await.or_log("subscribe") };
     answer_all(subscribe, |message| answer(&node, &connection, &settings, message)).await;

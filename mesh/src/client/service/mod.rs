@@ -218,7 +218,7 @@ pub(crate) async fn run_unsupervised(
     clock: Clock,
 ) -> Result<(), NodeError> {
     let PreparedClient { tasks, lock: _lock, .. } = prepare(settings, metrics, clock).await?;
-    Err(NodeError::Fatal { why: tasks.run().await })
+    Err(NodeError::Fatal { why: tasks.run().await.to_string() })
 }
 
 /// A client whose tasks are ready to start.

@@ -17,6 +17,7 @@ use quartermaster_mesh_proto::report::Outcome;
 
 use crate::client::engine::observe_programs;
 use crate::client::{Node, OwnAssignment};
+use crate::local::tasks::TaskError;
 
 /// The shortest and the longest time between two observations of a module.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,7 +109,7 @@ fn schedule(node: &Node) -> Vec<(Duration, String)> {
 }
 
 /// Observes each module when it is due. Never ends.
-pub(super) async fn watch_programs(node: Arc<Node>, socket: PathBuf) -> Result<(), String> {
+pub(super) async fn watch_programs(node: Arc<Node>, socket: PathBuf) -> Result<(), TaskError> {
     let (node, socket) = (&*node, socket.as_path());
     let mut observations = FuturesUnordered::new();
     let mut observing = BTreeSet::new();

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::broker::BrokerConnection;
 use crate::client::Node;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Maximum number of requests that are answered concurrently. Further ones wait in the subscription.
@@ -29,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a subscription that failed or ended is replaced.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve_requests(node: Arc<Node>, connection: BrokerConnection) -> Result<(), String> {
+pub(super) async fn serve_requests(node: Arc<Node>, connection: BrokerConnection) -> Result<(), TaskError> {
     let subscribe =
         || async { connection.client().subscribe(key::ask_subject(&node.name)).await.or_log("subscribe") };
     tokio::join!(

@@ -19,6 +19,7 @@ use super::status::{ModuleState, Status};
 use crate::broker::BrokerConnection;
 use crate::client::Node;
 use crate::local::peers;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// File name in the state directory.
@@ -35,9 +36,9 @@ pub(super) async fn serve_status(
     node: Arc<Node>,
     connection: BrokerConnection,
     path: PathBuf,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let socket = peers::bind(&path, 0o600, None);
-    let socket = socket.map_err(|error| format!("could not serve the status: {error}"))?;
+    let socket = socket.map_err(TaskError::StatusSocket)?;
 
     let handle = |stream| send_status(stream, Arc::clone(&node), connection.clone());
     peers::serve(&socket, MAX_CONNECTIONS, peers::is_root_or_own, handle).await

@@ -11,12 +11,13 @@ use tokio::time::sleep;
 
 use super::{FailureLog, Service, stream_info};
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 const MAX_BYTES_PER_MEMBER: u64 = 1 << 20;
 
 impl Service {
-    pub(super) async fn grow_buckets(&self) -> Result<(), String> {
+    pub(super) async fn grow_buckets(&self) -> Result<(), TaskError> {
         let mut buckets = WRITTEN_BY_CLIENTS.map(|bucket| (bucket, FailureLog::default()));
         loop {
             sleep(CHECK_EVERY).await;

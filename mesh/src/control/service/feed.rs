@@ -20,12 +20,13 @@ use crate::broker::request::stream;
 use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::setup::create_missing_stores;
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 
 impl Service {
-    pub(super) async fn repair_feed(&self) -> Result<(), String> {
+    pub(super) async fn repair_feed(&self) -> Result<(), TaskError> {
         let mut lag = FeedLag::default();
         let mut failures = FailureLog::default();
 
@@ -46,7 +47,7 @@ impl Service {
         }
     }
 
-    pub(super) async fn announce_stream_ends(&self) -> Result<(), String> {
+    pub(super) async fn announce_stream_ends(&self) -> Result<(), TaskError> {
         let mut ticks = tokio::time::interval(StreamEnds::EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

@@ -26,6 +26,7 @@ use crate::broker::auth::MachineRole;
 use crate::broker::entries::{get, load, save};
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Maximum number of concurrent requests of each kind. Further ones wait in the NATS client.
@@ -36,7 +37,7 @@ const VAULT_LIMIT: Duration = Duration::from_secs(2);
 const READY_LIMIT: Duration = Duration::from_secs(4);
 
 impl Service {
-    pub(super) async fn let_machines_join(&self) -> Result<(), String> {
+    pub(super) async fn let_machines_join(&self) -> Result<(), TaskError> {
         let announce = async {
             self.wait_for_members().await;
             tracing::info!("machines can join");
@@ -56,13 +57,12 @@ impl Service {
     }
 
     /// Answers requests. Those that fail get no reply and are sent again.
-    async fn answer_requests(&self, subject: &'static str) -> Result<(), String> {
+    async fn answer_requests(&self, subject: &'static str) -> Result<(), TaskError> {
         let client = self.connections.mesh.client();
-        let requests =
-            client.queue_subscribe(subject, "serve".to_owned()).await.map_err(|error| error.to_string())?;
+        let requests = client.queue_subscribe(subject, "serve".to_owned()).await?;
 
         requests.for_each_concurrent(MAX_REQUESTS, |message| self.answer(subject, message)).await;
-        Err("the subscription ended".to_owned())
+        Err(TaskError::SubscriptionEnded)
     }
 
     async fn answer(&self, subject: &str, message: Message) {

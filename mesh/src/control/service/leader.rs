@@ -15,6 +15,7 @@ use crate::broker::BrokerError;
 use crate::broker::entries::{get, put};
 use crate::control::rollout::run_rollouts;
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// How often the leader writes its entry.
@@ -24,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Service {
     /// Takes part in the election, and runs the rollouts whenever this instance is the leader.
-    pub(super) async fn lead(&self) -> Result<(), String> {
+    pub(super) async fn lead(&self) -> Result<(), TaskError> {
         tokio::select! {
             () = self.run_election() => Ok(()),
             () = self.run_rollouts_while_leader() => Ok(()),

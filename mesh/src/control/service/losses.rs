@@ -18,6 +18,7 @@ use quartermaster_proto::choria::subject::is_inbox;
 use super::Service;
 use crate::control::status_poll::{MeshStatus, RestoreLosses, module_losses};
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Number of machines in a reply. With more, the command asks all machines.
@@ -99,9 +100,9 @@ impl Service {
         Ok(())
     }
 
-    pub(super) async fn tell_unheard_machines(&self) -> Result<(), String> {
+    pub(super) async fn tell_unheard_machines(&self) -> Result<(), TaskError> {
         let subscribed = self.connections.state.client().queue_subscribe(UNHEARD, "serve".to_owned()).await;
-        let requests = subscribed.map_err(|error| error.to_string())?;
+        let requests = subscribed?;
 
         let answer = async |request| {
             // Without a reply, the command asks all machines.
@@ -110,13 +111,13 @@ impl Service {
                 .or_log("list the machines that have not answered a status poll");
         };
         requests.for_each_concurrent(MAX_REQUESTS, answer).await;
-        Err("the subscription ended".to_owned())
+        Err(TaskError::SubscriptionEnded)
     }
 
-    pub(super) async fn tell_vault_losses(&self) -> Result<(), String> {
+    pub(super) async fn tell_vault_losses(&self) -> Result<(), TaskError> {
         let subscribed =
             self.connections.mesh.client().queue_subscribe(SERVE_LOSSES, "serve".to_owned()).await;
-        let requests = subscribed.map_err(|error| error.to_string())?;
+        let requests = subscribed?;
 
         let answer = async |request: Message| {
             let Some(LossesRequest { id, modules }) = decode(&request.payload).or_log("read a request")
@@ -129,7 +130,7 @@ impl Service {
             sent.await.or_log("send a reply");
         };
         requests.for_each_concurrent(MAX_REQUESTS, answer).await;
-        Err("the subscription ended".to_owned())
+        Err(TaskError::SubscriptionEnded)
     }
 
     async fn answer_unheard_request(&self, request: Message) -> Result<(), MeshError> {

@@ -32,6 +32,7 @@ use crate::control::members::{
 };
 use crate::control::state::removed_machines;
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 const CONCURRENT_REQUESTS: usize = 16;
@@ -65,7 +66,7 @@ struct MemberSnapshot {
 }
 
 impl Service {
-    pub(super) async fn sync_members(&self) -> Result<(), String> {
+    pub(super) async fn sync_members(&self) -> Result<(), TaskError> {
         tokio::select! {
             () = self.sync_members_with_vault() => Ok(()),
             () = self.sync_members_with_broker() => Ok(()),
@@ -367,7 +368,7 @@ impl Service {
     }
 
     /// Sends the newest JWTs to a broker that has older ones, as soon as it is part of the cluster.
-    async fn sync_accounts(&self) -> Result<(), String> {
+    async fn sync_accounts(&self) -> Result<(), TaskError> {
         let Some(system) = &self.system else {
             tracing::warn!(
                 "service.json is from an earlier release, so `serve` cannot send revoked keys to the \

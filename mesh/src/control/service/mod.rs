@@ -24,6 +24,7 @@ mod watcher;
 pub use metrics::ServeMetrics;
 pub(crate) use page::page_routes;
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,8 +64,19 @@ pub(crate) struct ServeOptions {
     pub forget_after: Duration,
 }
 
-/// The result of the last look at the mesh: its status, or why there is none.
-pub(crate) type LatestStatus = Arc<Mutex<Result<Arc<MeshStatus>, String>>>;
+/// The result of the latest status poll.
+pub(crate) type LatestStatus = Arc<Mutex<Result<Arc<MeshStatus>, StatusError>>>;
+
+/// Why `serve` has no status of the mesh.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum StatusError {
+    #[error("`serve` has just started, and has not polled the machines yet")]
+    NotPolledYet,
+    #[error("`serve` is not connected to a broker")]
+    Disconnected,
+    #[error("{}", causes(.0.as_ref()))]
+    Poll(#[source] Arc<MeshError>),
+}
 
 /// What the tasks share.
 struct Service {
@@ -136,9 +148,7 @@ pub(crate) async fn run(
         is_leader: watch::Sender::new(false),
         away: Mutex::default(),
         heard: Mutex::default(),
-        status: Arc::new(Mutex::new(Err(
-            "`serve` has just started, and has not polled the machines yet".to_owned()
-        ))),
+        status: Arc::new(Mutex::new(Err(StatusError::NotPolledYet))),
     });
 
     let mut tasks = Tasks::default();
@@ -202,16 +212,16 @@ struct FailureLog {
 
 impl FailureLog {
     /// Returns true if the attempt has succeeded.
-    fn note(&mut self, what: &str, result: Result<(), MeshError>) -> bool {
+    fn note(&mut self, what: &str, result: Result<(), impl Borrow<MeshError>>) -> bool {
         let has_warned = self.is_failing;
         self.is_failing = result.is_err();
 
         match result {
             Ok(()) => {}
             Err(error) if has_warned => {
-                tracing::debug!(error = causes(&error), "could not {what}, will retry");
+                tracing::debug!(error = causes(error.borrow()), "could not {what}, will retry");
             }
-            Err(error) => tracing::warn!(error = causes(&error), "could not {what}, will retry"),
+            Err(error) => tracing::warn!(error = causes(error.borrow()), "could not {what}, will retry"),
         }
 
         !self.is_failing

@@ -15,7 +15,7 @@ use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, fix}
 use quartermaster_mesh_proto::plan::Digest;
 use zeroize::Zeroizing;
 
-use super::RunningService;
+use super::{RunningService, StatusError};
 use crate::control::state::RolloutView;
 use crate::control::status_poll::{MeshStatus, PolledState};
 
@@ -55,8 +55,9 @@ fn status_page(running: &RunningService) -> HttpResponse {
     let status = if running.connection.is_connected() {
         running.status.lock().clone()
     } else {
-        Err("`serve` is not connected to a broker".to_owned())
+        Err(StatusError::Disconnected)
     };
+    let status = status.map_err(|error| error.to_string());
     let body = render(status.as_deref().map_err(String::as_str)).into_string();
 
     HttpResponse::Ok()

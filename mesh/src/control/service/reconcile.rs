@@ -37,6 +37,7 @@ use crate::control::state::{
     vault_batches,
 };
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Up to this many waiting requests cause only one update of the copy.
@@ -47,7 +48,7 @@ const BATCHES_EVERY: Duration = Duration::from_secs(15);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
-    pub(super) async fn reconcile_state(&self) -> Result<(), String> {
+    pub(super) async fn reconcile_state(&self) -> Result<(), TaskError> {
         let mut deliveries = Deliveries::default();
         let mut compared = BTreeMap::new();
         let mut failures = FailureLog::default();
@@ -65,7 +66,7 @@ impl Service {
 
     /// Has the vault activate the batches that the state names. It is a task of its own, because the rest
     /// must not wait for a vault.
-    pub(super) async fn reconcile_batches(&self) -> Result<(), String> {
+    pub(super) async fn reconcile_batches(&self) -> Result<(), TaskError> {
         let mut failures = FailureLog::default();
         // The state, connection and run of the vault with which the batches last agreed, and when.
         let mut last_agreement: Option<(_, Instant)> = None;
@@ -101,9 +102,8 @@ impl Service {
 
     /// Only one `serve` answers a command that asks for [`Self::update_copy`]. The others listen in and do
     /// the same, because any of them may be the first to repair the brokers.
-    pub(super) async fn follow_commands(&self) -> Result<(), String> {
-        let requests =
-            self.connections.mesh.client().subscribe(RENEW).await.map_err(|error| error.to_string())?;
+    pub(super) async fn follow_commands(&self) -> Result<(), TaskError> {
+        let requests = self.connections.mesh.client().subscribe(RENEW).await?;
         let is_from_command = |request: &Message| {
             // Commands ask with a request to renew credentials that names no machine.
             decode::<RenewRequest>(&request.payload).is_ok_and(|asked| asked.node.is_empty())
@@ -116,7 +116,7 @@ impl Service {
                 self.update_copy().await.or_log("copy the state");
             }
         }
-        Err("the subscription ended".to_owned())
+        Err(TaskError::SubscriptionEnded)
     }
 
     /// One round: creates missing streams, loads the state, restores the other stores, and delivers modules.

@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
-use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::join::MeshMember;
 use quartermaster_mesh_proto::key::MEMBERS;
 use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
 use tokio::time::sleep;
 
 use super::policy::Repairs;
-use super::{FailureLog, Service};
+use super::{FailureLog, Service, StatusError};
 use crate::broker::entries::{EntryWrite, load};
 use crate::control::members::{delete_records, member_key, purge_member_entry};
 use crate::control::rollout::ask_health;
@@ -25,6 +24,7 @@ use crate::control::status_poll::{
     MachineReplies, MemberState, MeshStatus, Repair, RestoreLosses, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// The pause between two status polls is this, plus `PER_MACHINE` for each machine.
@@ -45,7 +45,7 @@ struct StatusPollMemory {
 }
 
 impl Service {
-    pub(super) async fn watch_machines(&self) -> Result<(), String> {
+    pub(super) async fn watch_machines(&self) -> Result<(), TaskError> {
         let mut memory = StatusPollMemory::default();
         let mut replies = MachineReplies::default();
         let mut losses = RestoreLosses::default();
@@ -60,8 +60,9 @@ impl Service {
             let status_poll =
                 MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
                     .await
-                    .map(Arc::new);
-            *self.status.lock() = status_poll.as_ref().map(Arc::clone).map_err(|error| causes(error));
+                    .map(Arc::new)
+                    .map_err(Arc::new);
+            *self.status.lock() = status_poll.clone().map_err(StatusError::Poll);
 
             let away = status_poll.iter().flat_map(|status| status.away.keys());
             self.away.lock().update(self.connection_number(), away, Instant::now());
@@ -77,7 +78,7 @@ impl Service {
             let is_leader = *self.is_leader.borrow();
             let result = match status_poll {
                 Ok(status) if is_leader => {
-                    self.run_leader_duties(&self.store.latest(), &status, &mut memory).await
+                    self.run_leader_duties(&self.store.latest(), &status, &mut memory).await.map_err(Arc::new)
                 }
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),

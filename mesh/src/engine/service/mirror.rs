@@ -25,6 +25,7 @@ use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::seen::SeenVersions;
 use crate::engine::module_plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
+use crate::local::tasks::TaskError;
 
 const ASSIGNMENTS_FILE: &str = "mirror.json";
 /// File name of the record of seen assignments. It ensures that older ones are rejected after a restart.
@@ -56,7 +57,7 @@ pub(super) struct MirrorSource {
 }
 
 /// Follows the assignments and publishes changes. Never ends.
-pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), String> {
+pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), TaskError> {
     let seen_versions = SeenVersions::open(source.state.join(SEEN_VERSIONS_FILE));
     let mut watcher = AssignmentWatcher::new(
         source.connection.clone(),

@@ -51,6 +51,7 @@ use crate::engine::database::DatabaseError;
 use crate::engine::module_plan::{EnginePlan, EnginePlans};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::{FileWriter, ModuleRequest};
+use crate::local::tasks::TaskError;
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;
@@ -210,7 +211,7 @@ impl Engine {
     }
 
     /// Does everything that no request asks for. Never ends.
-    async fn run_background(self: Arc<Self>) -> Result<(), String> {
+    async fn run_background(self: Arc<Self>) -> Result<(), TaskError> {
         futures::join!(self.follow_plans(), self.retry_pending(), self.retry_units(), self.write_status());
         Ok(())
     }

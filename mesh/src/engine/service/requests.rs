@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::Engine;
 use crate::local::lines::{LineError, LineReader};
 use crate::local::peers;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Maximum number of connections. Further ones wait until one is closed.
@@ -43,7 +44,11 @@ enum PendingReply {
 }
 
 /// Accepts connections from the user ID `client`. Never ends without an error.
-pub(super) async fn serve(socket: Arc<UnixListener>, client: u32, engine: Arc<Engine>) -> Result<(), String> {
+pub(super) async fn serve(
+    socket: Arc<UnixListener>,
+    client: u32,
+    engine: Arc<Engine>,
+) -> Result<(), TaskError> {
     let free_kib = Arc::new(Semaphore::new(MAX_KIB));
     let handle = |stream| serve_connection(stream, Arc::clone(&engine), Arc::clone(&free_kib));
     peers::serve(&socket, MAX_CONNECTIONS, |uid| uid == client, handle).await

@@ -180,7 +180,7 @@ pub async fn run(
 /// Runs the engine on this thread until one of its tasks fails.
 pub(crate) async fn run_unsupervised(settings: EngineConfig) -> Result<(), EngineError> {
     let PreparedEngine { tasks, .. } = prepare(settings).await?;
-    Err(EngineError::Fatal { why: tasks.run().await })
+    Err(EngineError::Fatal { why: tasks.run().await.to_string() })
 }
 
 /// An engine whose tasks are ready to start.

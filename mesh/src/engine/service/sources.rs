@@ -18,6 +18,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::engine::module_plan::{EnginePlan, EnginePlans};
+use crate::local::tasks::TaskError;
 
 /// Maximum size of a plan file, in bytes.
 const MAX_PLAN_BYTES: u64 = 8 * 1024 * 1024;
@@ -53,7 +54,7 @@ pub(super) async fn follow_directory(
     directory: PathBuf,
     interval: Duration,
     sender: PlansSender,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let mut reader = ConfigDirReader::new(node, directory);
     loop {
         if let Some(plans) = reader.read_changes() {

@@ -22,6 +22,7 @@ use super::operations::VaultService;
 use super::queries::{KnownLosses, QueryResponder, SocketQuery, VaultIdentity};
 use crate::local::lines::LineReader;
 use crate::local::peers;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
 
@@ -232,7 +233,7 @@ pub(super) async fn serve(
     socket: Arc<UnixListener>,
     service: Arc<VaultService>,
     queries: QueryResponder,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let handle = |stream| serve_connection(stream, &service, &queries);
     peers::serve(&socket, MAX_CONNECTIONS, peers::is_root_or_own, handle).await
 }

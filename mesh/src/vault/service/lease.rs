@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use super::operations::VaultService;
 use crate::broker::entries::publish;
 use crate::broker::{BrokerConnection, BrokerError, DeliverPolicy, StreamFilter, read_all};
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// The interval at which the lease is renewed, or read by a standby.
@@ -101,7 +102,7 @@ pub(super) async fn keep_lease(
     service: Arc<VaultService>,
     connection: BrokerConnection,
     mut own: Lease,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     let subject = secret_changed_subject(SECRET_CHANGED, "lease", "lease");
     // `None` unless this vault holds the lease.
     let mut held_revision = None;

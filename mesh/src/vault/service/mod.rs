@@ -58,7 +58,7 @@ use crate::control::members::MemberCache;
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
 use crate::local::peers::bind;
-use crate::local::tasks::Tasks;
+use crate::local::tasks::{TaskError, Tasks};
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 use crate::vault::{
@@ -244,7 +244,7 @@ pub async fn run(
     if service.external.is_some() {
         // A vault on standby or without a broker makes no requests, but needs its token later.
         tasks.add("vault-login", &service, async |service| match &service.external {
-            Some(store) => store.keep_token_valid().await.map_err(|error| error.to_string()),
+            Some(store) => store.keep_token_valid().await.map_err(TaskError::other),
             None => Ok(()),
         });
     }
@@ -346,8 +346,8 @@ fn answering_tasks(
 /// Runs `work` whenever this is the vault that answers.
 async fn while_active(
     service: &VaultService,
-    work: impl AsyncFn() -> Result<(), String>,
-) -> Result<(), String> {
+    work: impl AsyncFn() -> Result<(), TaskError>,
+) -> Result<(), TaskError> {
     let mut role = service.role.subscribe();
     while role.wait_for(|role| *role == VaultRole::Active).await.is_ok() {
         tokio::select! {

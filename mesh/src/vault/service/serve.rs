@@ -32,6 +32,7 @@ use crate::broker::auth::Connections;
 use crate::control::members::MemberCache;
 use crate::error::MeshError;
 use crate::join::JoinTrust;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 use crate::sealed::{BoxKey, seal};
 use crate::signer::SigningNkey;
@@ -74,11 +75,11 @@ pub(super) async fn answer_service(
     service: &Arc<VaultService>,
     connection: &BrokerConnection,
     serve_access: &ServeAccess,
-) -> Result<(), String> {
-    let requests = connection.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
+) -> Result<(), TaskError> {
+    let requests = connection.client().subscribe(VAULT_SERVICE).await?;
     let inbox = Account::Service.inbox_prefix();
 
-    let unreadable = |error| format!("failed to read {}: {error}", serve_access.member_cache.display());
+    let unreadable = |source| TaskError::Read { path: serve_access.member_cache.clone(), source };
     let member_cache =
         Mutex::new(MemberCache::open(&serve_access.member_cache, &serve_access.pins).map_err(unreadable)?);
     let responder =
@@ -104,7 +105,7 @@ pub(super) async fn answer_service(
     };
 
     requests.for_each_concurrent(MAX_REQUESTS, answer).await;
-    Err("the subscription to requests ended".to_owned())
+    Err(TaskError::RequestsEnded)
 }
 
 impl Responder<'_> {

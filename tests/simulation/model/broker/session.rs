@@ -14,7 +14,8 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use quartermaster_actors::broker::{
     BrokerClient, BucketFault, BucketProperties, BucketSpec, BucketValue, ClientFuture, CreateFailure,
-    Headers, Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, ValueWatch,
+    Headers, Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, SubscriptionError,
+    ValueWatch,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -237,7 +238,8 @@ impl BrokerClient for ModelSession {
                 entries.send(Ok(entry)).unwrap();
             }
             network.watches.push(Watch { client: self.client.clone(), subjects, entries });
-            Ok(futures::stream::poll_fn(move |context| received.poll_recv(context)).boxed())
+            let entries = futures::stream::poll_fn(move |context| received.poll_recv(context));
+            Ok(entries.map_err(|why| SubscriptionError::Client(why.into())).boxed())
         })
     }
 

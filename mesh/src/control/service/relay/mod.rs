@@ -20,13 +20,14 @@ use self::queue::{MachineRead, ReadQueue};
 use super::Service;
 use crate::broker::BrokerConnection;
 use crate::broker::auth::unverified_claims;
+use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
 
 /// Number of reads that wait in the broker. The others wait here, where repeated ones are merged.
 const IN_FLIGHT: usize = 32;
 
 impl Service {
-    pub(super) async fn relay_reads(&self) -> Result<(), String> {
+    pub(super) async fn relay_reads(&self) -> Result<(), TaskError> {
         let settings = &self.settings;
         let subject = format!("{READ}.>");
         if !may_subscribe(&settings.mesh_jwt, &subject) {
@@ -43,11 +44,11 @@ impl Service {
         let credentials = settings.credentials(&settings.mesh_jwt);
         let connection =
             BrokerConnection::connect_as(&settings.servers, Account::Service, credentials, true).await;
-        let connection = connection.map_err(|error| error.to_string())?;
+        let connection = connection.map_err(TaskError::other)?;
 
         let client = connection.client();
         let requests = client.queue_subscribe(subject, "serve".to_owned()).await;
-        let mut requests = requests.map_err(|error| error.to_string())?;
+        let mut requests = requests?;
 
         let mut queue = ReadQueue::default();
         let mut in_flight = 0;
@@ -58,7 +59,7 @@ impl Service {
                 enqueue(client, &mut queue, &message).await;
             }
             let Some(read) = queue.pop() else {
-                let message = requests.next().await.ok_or("the subscription ended")?;
+                let message = requests.next().await.ok_or(TaskError::SubscriptionEnded)?;
                 enqueue(client, &mut queue, &message).await;
                 continue;
             };
