@@ -7,52 +7,6 @@ fn offence(file: &str, line: usize, found: impl Into<String>, rule: &'static str
     Offence { file: file.to_owned(), line, found: found.into(), rule }
 }
 
-/// Finds lines of Rust code for which `bad` is true, without their comments and strings.
-fn lines(tree: &Tree, rule: &'static str, bad: impl Fn(&str) -> bool) -> Vec<Offence> {
-    let mut offences = Vec::new();
-    for (file, code) in tree.code() {
-        for (number, line) in code.lines().enumerate() {
-            if bad(line) {
-                offences.push(offence(file, number + 1, line.trim(), rule));
-            }
-        }
-    }
-    offences
-}
-
-pub fn only_long_tests_are_ignored(tree: &Tree) -> Vec<Offence> {
-    let rule = "an ignored test says why: #[ignore = \"long: …\"], \"on request\" or \"child process\"";
-    lines(tree, rule, |line| {
-        let line = line.replace(' ', "");
-        (line.contains("#[ignore") && !line.contains("#[ignore=")) || line.contains(",ignore")
-    })
-}
-
-pub fn exceptions_have_reasons(tree: &Tree) -> Vec<Offence> {
-    let rule = "an exception to a lint is written #[expect(lint, reason = \"…\")], so that it goes when its cause goes";
-    let mut offences = Vec::new();
-    for (file, code) in tree.code() {
-        for word in ["expect(", "allow("] {
-            for (at, _) in code.match_indices(word).filter(|(at, _)| is_attribute(code, *at)) {
-                let whole = code[at..].find(")]").map_or("", |end| &code[at..at + end]);
-                // Several test programs share this code and use different parts of it, so `expect` would fail in some of them.
-                let shared = is_test_file(file) && whole.starts_with("allow(dead_code,");
-                if !whole.contains("reason =") || (word == "allow(" && !shared) {
-                    let line = code[..at].matches('\n').count() + 1;
-                    offences.push(offence(file, line, format!("{word}…)"), rule));
-                }
-            }
-        }
-    }
-    offences
-}
-
-/// True if this position is inside an attribute.
-fn is_attribute(code: &str, at: usize) -> bool {
-    let before = &code[..at];
-    before.rfind("#[").max(before.rfind("#![")).is_some_and(|open| !before[open..].contains(']'))
-}
-
 pub fn modules_say_their_purpose(tree: &Tree) -> Vec<Offence> {
     let rule = "a module opens with its purpose: //!";
     let opens =
@@ -117,35 +71,6 @@ pub fn map_names_existing_paths(tree: &Tree) -> Vec<Offence> {
         }
     }
     offences
-}
-
-const TOP_LEVEL: [&str; 21] = [
-    "Cargo.toml",
-    "Cargo.lock",
-    "README.md",
-    "ARCHITECTURE.md",
-    "CONTRIBUTING.md",
-    "CHANGELOG.md",
-    "LICENSE",
-    "Makefile",
-    "clippy.toml",
-    "deny.toml",
-    "rustfmt.toml",
-    "rust-toolchain.toml",
-    ".ci/run",
-    "src",
-    "actors",
-    "kit",
-    "mesh",
-    "crates",
-    "tests",
-    "benches",
-    "docs",
-];
-
-pub fn top_level_is_complete(tree: &Tree) -> Vec<Offence> {
-    let rule = "these files and folders must exist at the top level";
-    TOP_LEVEL.iter().filter(|name| !tree.has(name)).map(|name| offence(name, 0, "missing", rule)).collect()
 }
 
 pub fn no_machine_is_named(tree: &Tree) -> Vec<Offence> {

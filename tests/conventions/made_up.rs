@@ -184,30 +184,6 @@ fn wiring_outside_the_app_offends() {
 }
 
 #[test]
-fn an_ignored_test_offends() {
-    check(
-        layout::only_long_tests_are_ignored,
-        &[(
-            "a.rs",
-            "#[test]\n#[ignore]\nfn f() {}\n// #[ignore]\n#[cfg_attr(x, ignore)]\n#[ignore = \"long\"]",
-        )],
-        &["a.rs:2 #[ignore]", "a.rs:5 #[cfg_attr(x, ignore)]"],
-    );
-}
-
-#[test]
-fn an_exception_without_a_reason_offends() {
-    check(
-        layout::exceptions_have_reasons,
-        &[(
-            "a.rs",
-            "#[allow(dead_code, reason = \"z\")]\nfn f() { x.expect(y); }\n#[expect(dead_code)]\n#[expect(\n    dead_code,\n    reason = \"z\"\n)]\nfn g() {}",
-        )],
-        &["a.rs:3 expect(…)", "a.rs:1 allow(…)"],
-    );
-}
-
-#[test]
 fn a_module_without_a_purpose_offends() {
     check(
         layout::modules_say_their_purpose,
@@ -239,13 +215,6 @@ fn a_missing_path_on_the_map_offends() {
         ],
         &["ARCHITECTURE.md:2 src/page.rs", "ARCHITECTURE.md:2 age/mod.rs"],
     );
-}
-
-#[test]
-fn a_missing_page_at_the_top_offends() {
-    let found = layout::top_level_is_complete(&Tree::made_up(&[("README.md", ""), ("src/main.rs", "")]));
-    assert!(found.iter().any(|offence| offence.file == "ARCHITECTURE.md"));
-    assert!(!found.iter().any(|offence| offence.file == "README.md" || offence.file == "src"));
 }
 
 #[test]

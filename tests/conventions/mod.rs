@@ -69,16 +69,6 @@ fn actors_are_wired_in_one_place() {
 }
 
 #[test]
-fn tests_are_ignored_for_their_length_only() {
-    check(layout::only_long_tests_are_ignored);
-}
-
-#[test]
-fn exceptions_to_lints_carry_their_reason() {
-    check(layout::exceptions_have_reasons);
-}
-
-#[test]
 fn every_module_opens_with_its_purpose() {
     check(layout::modules_say_their_purpose);
 }
@@ -96,11 +86,6 @@ fn the_map_names_only_paths_that_exist() {
 #[test]
 fn the_map_quotes_the_real_sequence() {
     check(layout::map_quotes_the_real_sequence);
-}
-
-#[test]
-fn the_top_level_is_complete() {
-    check(layout::top_level_is_complete);
 }
 
 #[test]

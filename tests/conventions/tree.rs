@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::{LazyLock, OnceLock};
 
-use crate::conventions::code::{Named, paths, shipped, without_comments_and_strings};
+use crate::conventions::code::{Named, paths, shipped};
 
 /// Folders that are not part of the sources.
 const SKIPPED: [&str; 4] = [".git", "target", ".cache", "node_modules"];
@@ -42,7 +42,6 @@ pub struct Tree {
 #[derive(Debug, Default)]
 struct File {
     text: String,
-    code: OnceLock<String>,
     named: OnceLock<Vec<Named>>,
 }
 
@@ -100,13 +99,6 @@ impl Tree {
         self.rust_files(prefix).map(|(path, file)| (path, file.text.as_str()))
     }
 
-    /// The Rust files, with comments and string contents replaced with spaces.
-    pub fn code(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.rust_files("").map(|(path, file)| {
-            (path, file.code.get_or_init(|| without_comments_and_strings(&file.text)).as_str())
-        })
-    }
-
     /// The paths used in each Rust file below this prefix, except tests.
     pub fn named<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [Named])> {
         self.rust_files(prefix)
@@ -124,11 +116,6 @@ impl Tree {
     /// One file.
     pub fn get(&self, path: &str) -> Option<&str> {
         self.files.get(path).map(|file| file.text.as_str())
-    }
-
-    /// True if there is a file or folder with this path.
-    pub fn has(&self, path: &str) -> bool {
-        self.files.contains_key(path) || self.files().any(|(file, _)| file.starts_with(&format!("{path}/")))
     }
 }
 
