@@ -194,7 +194,7 @@ impl Renewal {
         Ok(answer)
     }
 
-    /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
+    /// Schedules new checks of these servers. If there are at most `MAX_OPEN`, waits up to `timeout` for their
     /// answers.
     pub async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
         if !self.may_send_routine_checks() {

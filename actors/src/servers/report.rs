@@ -214,7 +214,7 @@ impl ServerTracker {
         view
     }
 
-    /// The servers that [need renewal](TrackerState::needs_renewal_within) within this time.
+    /// The servers that need renewal within this time.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.store.now();
         self.select(|state, record| state.needs_renewal_within(record, within, now))

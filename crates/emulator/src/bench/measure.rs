@@ -466,7 +466,7 @@ impl BenchRun<'_> {
         } else {
             fleet.latest.times.start_to_configured_ms
         };
-        let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
+        let elapsed_s = seconds(elapsed.unwrap_or(0));
         let configured = fleet.latest.totals.configures.min(servers) as f64;
         let delivered = count_deliveries(&children.broker_monitor_ports).await.zip(delivered_before);
         let per_server = |now: u64, before: u64| now.saturating_sub(before) as f64 / servers as f64;
@@ -479,8 +479,7 @@ impl BenchRun<'_> {
             helper_runs: increase(&probe, HELPER_RUNS),
             median_attempt_ms: fleet.latest.times.median_attempt_ms,
             elapsed_s,
-            serving_s: Duration::from_millis(fleet.latest.times.start_to_serving_ms.unwrap_or(0))
-                .as_secs_f64(),
+            serving_s: seconds(fleet.latest.times.start_to_serving_ms.unwrap_or(0)),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
             provisioner: Consumption::between(usage_before.instances, instances),
             helpers_cpu_s: instances
@@ -499,9 +498,7 @@ impl BenchRun<'_> {
             metrics_answer: probe.metrics_answer(),
             control_answer: probe.control_answer(),
             diff_s: self.time_diff(network).await?,
-            lone_s: late_server
-                .and_then(|late_server| late_server.latest.times.start_to_configured_ms)
-                .map(|ms| Duration::from_millis(ms).as_secs_f64()),
+            lone_s: late_server.and_then(|late| late.latest.times.start_to_configured_ms).map(seconds),
             renewal: None,
             restart: None,
         };
@@ -539,6 +536,10 @@ pub(super) async fn wait_for_warm_up_fleet(
         tokio::time::sleep(SAMPLE_EVERY / 5).await;
     }
     Err(fleet.too_late(what, WARM_UP_TIMEOUT))
+}
+
+fn seconds(ms: u64) -> f64 {
+    Duration::from_millis(ms).as_secs_f64()
 }
 
 fn usage(running: Option<&ChildProcess>) -> Usage {

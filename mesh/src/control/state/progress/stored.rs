@@ -51,7 +51,7 @@ fn incomplete(what: String, record: &str) -> BrokerError {
 
 impl StateStore {
     /// Reads the progress of a module, and writes it back if the broker has lost it. It may belong to an
-    /// earlier rollout; see [`Progress::follow`].
+    /// earlier rollout; see [`Progress::sync_with`].
     pub(crate) async fn progress(&self, module: &str) -> Result<(Progress, StoredProgress), MeshError> {
         loop {
             match self.read_progress(module).await {
