@@ -101,9 +101,21 @@ impl BucketState {
         own: Option<&ServerRecord>,
     ) -> bool {
         match own {
-            Some(own) => found.version >= own.version,
+            Some(own) => found.version >= own.version || self.was_missed(host, found, own),
             None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
         }
+    }
+
+    /// Whether an operator's request has started `own` from a blank record, because the watch had not delivered `found`
+    /// yet. `own` then has the higher version, but must not replace what the cluster knows of the server.
+    pub(crate) fn was_missed(&self, host: &Identity, found: &ServerRecord, own: &ServerRecord) -> bool {
+        let is_blank =
+            |record: &ServerRecord| record.credential.issued.is_unset() && record.provisioning.is_none();
+        own.request.is_some()
+            && is_blank(own)
+            && !is_blank(found)
+            && found.version < own.version
+            && !self.removed.contains_key(host)
     }
 
     /// Whether this value of a record, or a later one, was already taken into account.

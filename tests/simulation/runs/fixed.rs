@@ -64,5 +64,10 @@ plans! {
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
     servers_move_and_their_network_stops: "0 off 1 rules networks ServersMove:0+1 NetworkDown:0+150",
     cluster_loses_one_network_slow: "0 election 1 networks NetworkCutOff:0+150",
+    #[ignore = "long: many events"]
+    request_keeps_a_record_that_the_watch_has_missed_slow: "1019 shared 1 certificates rules admission steps networks \
+        SignerEndsSoon:17+2 ServersMove:7+121 NetworkCutOff:0+15 RegoRefuses:0+1380@0 ServersMove:11+24@15 \
+        UnrelatedEdit:5+6@409 NetworkCutOff:4+56@436 ClockSkew:7+24@479 Restore:1+96@714 RepliesLost:6+95@820 \
+        Maintenance:18+125@888 Kill:0+203@901",
     lost_broker_is_named_before_the_networks: "0 off 1 networks InstanceCutOff:0+5",
 }

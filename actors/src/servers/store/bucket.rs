@@ -508,6 +508,12 @@ impl ServerStore {
 
         let has_phase = record.phase.is_some();
         let mut record = self.decrypt_and_migrate(host, record);
+        let blank = state.records.get(host).filter(|own| state.bucket.was_missed(host, &record, own));
+        if let Some(request) = blank.and_then(|own| own.request) {
+            self.adopt(state, host, Some(record));
+            return self.apply(state, host, RecordEvent::Requested(request));
+        }
+
         let is_newer = match state.records.get(host) {
             // If two instances have derived different records from the same version, the one in the bucket wins.
             // Records of earlier releases have no phase to compare.

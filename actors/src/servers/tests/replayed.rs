@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::cluster::mirror::BucketCopy as _;
+use crate::servers::record::ReprovisionRequest;
 use crate::servers::replication::{RECORD, RecordStamp};
 
 fn record() -> Vec<u8> {
@@ -39,6 +40,21 @@ async fn forgotten_server_stays_forgotten() {
 
     site.tracker().store.note_reread(&host(1), 5, 0, b"");
     assert!(!is_listed(&site, 1));
+}
+
+#[actix::test]
+async fn request_joins_a_record_that_arrives_late() {
+    let site = SimulatedTracker::start(|_| {});
+    let store = &site.tracker().store;
+    let request = ReprovisionRequest { at: store.now_ms(), ..ReprovisionRequest::default() };
+    store.store_request(&mut store.lock_mut(), &host(1), request);
+
+    let mut late = ServerRecord::default();
+    (late.version, late.credential) = (1, credential(START));
+    deliver(&site, 1, 5, &crate::cluster::stored::encode(&late).unwrap());
+
+    let record = store.lock().records.get(&host(1)).cloned().unwrap();
+    assert_eq!((record.credential, record.request), (late.credential, Some(request)));
 }
 
 #[actix::test]
