@@ -217,6 +217,13 @@ impl FailureJudge {
 
         match machine.record.phase {
             _ if machine.is_ambiguous => Standing::Uncertain,
+            // Its old process still answers at the deadline, so it is in service, and the request had no effect so far.
+            ServerPhase::Restarting
+                if renewal.received.is_none()
+                    && now - renewal.request.at_ms > millis(timing().confirm_within) =>
+            {
+                Standing::Uncertain
+            }
             // The operator may have been told.
             ServerPhase::Stopping | ServerPhase::Stopped => Standing::Uncertain,
             // It may have been sent to wait, or a known bad change may have been withheld from it.
