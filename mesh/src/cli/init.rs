@@ -232,7 +232,7 @@ async fn update_own_broker(
     }
 
     // The directory's key must not replace one in the registry, which another operator may have changed.
-    let box_key = args.box_key.clone().or(operator.box_key_unless_registered().await?);
+    let box_key = args.box_key.clone().or(operator.vault_key_to_register().await?);
     let update = |list: &mut AccessList| {
         if args.replace_service_keys {
             // The keys of `serve` are derived from this number.

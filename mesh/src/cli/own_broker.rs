@@ -50,24 +50,24 @@ impl Mesh for OwnBrokerMesh<'_> {
             let Operator { broker, connections, .. } = &operator;
             let (_, connection) = self.site_args.connect(&Account::Controller).await?;
 
-            // The plan depends on the stored ones, so `serve` first writes back what the broker has lost.
+            // The new plan is built from the stored plans, so `serve` must first restore any that the broker has lost.
             operator.wait_for_serve().await?;
             let current = operator.store.load().await?.declared();
-            let order = packed.publish(&connection, &current).await?;
-            let (value, checked) = check_assignment(&connection, &broker.controller, &order).await?;
+            let assignment = packed.publish(&connection, &current).await?;
+            let (plan, checked) = check_assignment(&connection, &broker.controller, &assignment).await?;
             warn(checked.missing_providers.iter().chain(&checked.warnings));
 
             // `init` may have run before the broker did. So this creates what machines need there: the
             // streams, and the registry, which says where each kind of value is and has the vault's public
             // key.
-            let box_key = operator.box_key_unless_registered().await?;
-            write_registry(&connection, &broker.controller, box_key.as_deref(), false).await?;
+            let vault_key = operator.vault_key_to_register().await?;
+            write_registry(&connection, &broker.controller, vault_key.as_deref(), false).await?;
             create_missing_stores(connections, broker.settings.replicas).await?;
 
-            // The text names no machine, so that a group can share it.
-            let setting = ModuleSetting::new(&order.module, PLAN);
-            let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);
-            change_value(&operator, &order.node, setting, Some(value), change, out).await
+            // The plan names no machine, so that a group can share it.
+            let setting = ModuleSetting::new(&assignment.module, PLAN);
+            let plan = with_node(&String::from_utf8_lossy(&plan), ANY_NODE);
+            change_value(&operator, &assignment.node, setting, Some(plan), change, out).await
         })
     }
 

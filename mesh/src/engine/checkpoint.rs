@@ -67,7 +67,7 @@ impl FileWriter {
 
     /// Call this when inputs that were refused earlier return as a new change. Their old files must not return
     /// with them.
-    pub(super) fn drop_past_checkpoint(
+    pub(super) fn drop_superseded_checkpoint(
         &mut self,
         module: &str,
         inputs: RevisionId,

@@ -3,8 +3,8 @@
 //! A revision stays marked as a rollback until the next one comes. Its files may change meanwhile, for example
 //! with the item of another module, and must then be valid. So the mark only counts for the first write.
 //!
-//! Nor does it count for a revision, secrets or items that could not be written when they were new. Those have
-//! a checkpoint, from which the machine gets back what it really had.
+//! A rollback may return to a revision, secrets or items that were never written. The engine then restores their
+//! [`Checkpoint`], the files that the machine had at that time, instead of skipping validation.
 
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 
@@ -22,11 +22,12 @@ pub(super) struct AnnouncedRevision {
     pub is_rollback: bool,
     /// Nothing has changed but secrets or items, and those were rolled back.
     pub is_input_rollback: bool,
+    /// The client can't render the files, for example because a value is missing.
     pub is_blocked: bool,
 }
 
 impl FileWriter {
-    /// Selects the checkpoints of what was announced, and notes whether the next write is a rollback.
+    /// Updates the checkpoints for what was announced, and notes whether the next write is a rollback.
     pub(super) fn note_announced_revision(
         &mut self,
         module: &str,
@@ -38,7 +39,7 @@ impl FileWriter {
         let is_new_rollback =
             is_rollback && self.database().change_of(module).rolled_back_to != rolled_back_to;
         if let Some(inputs) = inputs.filter(|_| !is_input_rollback && !is_new_rollback) {
-            self.drop_past_checkpoint(module, inputs)?;
+            self.drop_superseded_checkpoint(module, inputs)?;
         }
         self.note_current_revision(module, revision, inputs)?;
 
@@ -46,11 +47,12 @@ impl FileWriter {
         if is_blocked && revision.values.is_none() {
             return Ok(());
         }
-        let was_refused = self.database().checkpoints(module).iter().any(|one| Some(one.revision) == inputs);
-        self.expect_files(module, rolled_back_to, is_input_rollback && !was_refused)
+        let inputs_have_checkpoint =
+            self.database().checkpoints(module).iter().any(|one| Some(one.revision) == inputs);
+        self.update_rollback_mark(module, rolled_back_to, is_input_rollback && !inputs_have_checkpoint)
     }
 
-    /// Makes the present files those that a rollback brings back, if it returns to what is blocked now.
+    /// Begins a checkpoint, so that a later rollback to this blocked revision restores the present files.
     pub(super) fn checkpoint_blocked_revision(
         &mut self,
         module: &str,
@@ -65,7 +67,7 @@ impl FileWriter {
     }
 
     /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back.
-    pub(super) fn expect_files(
+    pub(super) fn update_rollback_mark(
         &mut self,
         module: &str,
         rolled_back_to: Option<RevisionId>,
@@ -74,8 +76,8 @@ impl FileWriter {
         let has_checkpoint = self.database().checkpoints(module).iter().any(Checkpoint::is_current);
 
         self.store.edit_change(module, |record| {
-            let is_known = record.rolled_back_to == rolled_back_to;
-            let is_due = if is_known { record.is_rollback_due } else { !has_checkpoint };
+            let is_same_rollback = record.rolled_back_to == rolled_back_to;
+            let is_due = if is_same_rollback { record.is_rollback_due } else { !has_checkpoint };
             record.is_rollback_due = is_input_rollback || (rolled_back_to.is_some() && is_due);
             record.rolled_back_to = rolled_back_to;
         })
@@ -87,7 +89,7 @@ impl FileWriter {
         let gone: Vec<_> = known.filter(|module| !plans.exists(module)).collect();
 
         for module in gone {
-            self.expect_files(&module, None, false)?;
+            self.update_rollback_mark(&module, None, false)?;
         }
         Ok(())
     }

@@ -138,7 +138,7 @@ impl Operator {
             publish_archive(mesh, name, bytes.clone()).await?;
         }
 
-        let box_key = self.box_key_unless_registered().await?;
+        let box_key = self.vault_key_to_register().await?;
         write_registry(mesh, &self.broker.controller, box_key.as_deref(), false).await?;
 
         for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.is_plan()) {
@@ -234,7 +234,7 @@ impl Operator {
 
     /// The directory's copy of the public key with which values are encrypted for the vault. A key in the
     /// registry is kept, because another operator may have replaced it.
-    pub(crate) async fn box_key_unless_registered(&self) -> Result<Option<String>, MeshError> {
+    pub(crate) async fn vault_key_to_register(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
         let mut entries = signed.filter_map(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());

@@ -411,13 +411,13 @@ fn rollback_is_forced_once() {
     let is_due = |machine: &Machine| machine.writer.database().change_of("forge").is_rollback_due;
     let mut machine = owning(WriteMode::Owned);
 
-    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    machine.writer.update_rollback_mark("forge", Some(Machine::WAITING), false).unwrap();
     let mut machine = machine.restart();
     assert!(is_due(&machine));
 
     machine.write("f", "older\n").unwrap();
     // A client that has restarted announces the same revision again.
-    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    machine.writer.update_rollback_mark("forge", Some(Machine::WAITING), false).unwrap();
     assert!(!is_due(&machine));
 }
 
@@ -427,6 +427,6 @@ fn rollback_does_not_force_what_was_never_valid() {
     machine.wait_and_go_on();
 
     machine.writer.note_current_revision("forge", Machine::WAITING, None).unwrap();
-    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    machine.writer.update_rollback_mark("forge", Some(Machine::WAITING), false).unwrap();
     assert!(!machine.writer.database().change_of("forge").is_rollback_due);
 }
