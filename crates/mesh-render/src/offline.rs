@@ -299,7 +299,7 @@ pub fn check_template(text: &[u8], filters: bool) -> Findings {
             return findings;
         }
     };
-    let broken = broken_placeholders(text, false);
+    let broken = broken_placeholders(text);
     findings.faults.extend(broken.iter().map(|(line, what)| format!("line {line}: {what}")));
 
     // Without the template's entry, it is unknown whether the file is managed, or has an engine.

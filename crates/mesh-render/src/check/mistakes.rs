@@ -56,7 +56,7 @@ fn unrendered_placeholders(
         let is_jinja = file.is_some_and(|file| file.engine == TemplateEngine::Jinja);
         let is_managed = file.is_some_and(|file| matches!(file.write, WriteMode::Managed(_)));
 
-        let mut found = broken_placeholders(bytes, is_jinja);
+        let mut found = if is_jinja { Vec::new() } else { broken_placeholders(bytes) };
         if !is_managed && let Some(line) = utf16_placeholder(bytes) {
             let what = "placeholders in a UTF-16 template would be written unrendered: save it as UTF-8";
             found.push((line, what.to_owned()));

@@ -440,7 +440,7 @@ fn probable_mistakes_are_warned_about() {
         ("", "{{ port.v }}", "Jinja needs"),
         (yaml, "a: ${secret:v}", "use the filter `json`"),
         (jinja, "a = {{ secret.v }}", "use the filter `toml`"),
-        (jinja, "a = ${port:v}", "in Jinja"),
+        (jinja, "a = ${config:v}", "in Jinja"),
     ] {
         assert!(warnings(members, template).contains(words), "{template}: {}", warnings(members, template));
     }
@@ -475,8 +475,5 @@ fn unrendered_placeholders_are_mistakes() {
     let of_others = b"${config:v} $${config: v} ${CONFIG:v} ${config.v} ${config: -1} ${dir: a} $(secret:v)";
     assert_eq!(mistakes(owned, of_others), "");
 
-    let found = mistakes(jinja, b"{% raw %}\n{% endraw %}{#\n#}a = ${config:v}");
-    assert!(found.contains("line 3: this placeholder would be written unrendered: in Jinja"), "{found}");
-    let meant = b"{%- raw -%}${config:v}{% endraw %} {# ${secret:v} #} {{ '${config:v}' }} ${port:v}";
-    assert_eq!(mistakes(jinja, meant), "");
+    assert_eq!(mistakes(jinja, b"${config:v} ${ config:v}"), "");
 }

@@ -24,30 +24,18 @@ pub(crate) fn utf16_placeholder(bytes: &[u8]) -> Option<usize> {
     template.placeholders().find(|found| Kind::from_name(&found.kind).is_some()).map(|found| found.line)
 }
 
-/// Returns the line of each broken placeholder, with its message.
-pub(crate) fn broken_placeholders(bytes: &[u8], is_jinja: bool) -> Vec<(usize, String)> {
+/// Returns the line of each broken placeholder, with its message. A Jinja template has no placeholders.
+pub(crate) fn broken_placeholders(bytes: &[u8]) -> Vec<(usize, String)> {
     let (_, text) = Encoding::decode(bytes);
-    let mut found = Vec::new();
-
-    for kind in DISTINCTIVE_KINDS.map(Kind::name) {
-        let (lines, fix) = if is_jinja {
-            let fix = format!(
-                "in Jinja, write `{{{{ {kind}.NAME }}}}`, or put it in a `{{% raw %}}` block if it is meant as text"
-            );
-            (placeholders_in_jinja(&text, kind), fix)
-        } else {
-            let lines = (1..).zip(text.lines()).filter(|(_, line)| has_malformed_placeholder(line, kind));
-            let fix = format!("a placeholder has the form `${{{kind}:NAME}}`");
-            (lines.map(|(number, _)| number).collect(), fix)
-        };
-        let message = format!("this placeholder would be written unrendered: {fix}");
-        found.extend(lines.into_iter().map(|line| (line, message.clone())));
-    }
-
-    found.sort();
-    found.dedup();
-    found.truncate(MAX_MISSES);
-    found
+    let broken = (1..).zip(text.lines()).filter_map(|(number, line)| {
+        let kind = DISTINCTIVE_KINDS
+            .map(Kind::name)
+            .into_iter()
+            .find(|kind| has_malformed_placeholder(line, kind))?;
+        let fix = format!("a placeholder has the form `${{{kind}:NAME}}`");
+        Some((number, format!("this placeholder would be written unrendered: {fix}")))
+    });
+    broken.take(MAX_MISSES).collect()
 }
 
 /// Whether a line has `${kind:name}` with a space too many, or without its closing brace.
@@ -60,49 +48,10 @@ fn has_malformed_placeholder(line: &str, kind: &str) -> bool {
     })
 }
 
-/// The lines on which a Jinja template has `${kind:name}` outside of its tags, comments and raw blocks.
-fn placeholders_in_jinja(text: &str, kind: &str) -> Vec<usize> {
-    let mut lines = Vec::new();
-    let mut lines_before = 0;
-    let mut is_raw = false;
-    let mut rest = text;
-
-    while !rest.is_empty() {
-        let (plain, tag, after) = split_at_jinja_tag(rest).unwrap_or((rest, "", ""));
-        if !is_raw && let Ok(template) = Template::parse(plain.as_bytes(), false) {
-            let of_kind = template.placeholders().filter(|found| found.kind == kind);
-            lines.extend(of_kind.map(|found| lines_before + found.line));
-        }
-
-        match tag.strip_prefix("{%").map(|tag| tag.trim_matches(['-', '+']).trim()) {
-            Some("raw") => is_raw = true,
-            Some("endraw") => is_raw = false,
-            _ => {}
-        }
-        lines_before += plain.matches('\n').count() + tag.matches('\n').count();
-        rest = after;
-    }
-    lines
-}
-
-/// The text before the first tag or comment, that tag without its closing delimiter, and the text after it.
-fn split_at_jinja_tag(text: &str) -> Option<(&str, &str, &str)> {
-    let (at, closing) = text.match_indices('{').find_map(|(at, _)| match text.as_bytes().get(at + 1)? {
-        b'{' => Some((at, "}}")),
-        b'%' => Some((at, "%}")),
-        b'#' => Some((at, "#}")),
-        _ => None,
-    })?;
-
-    let (plain, rest) = text.split_at_checked(at)?;
-    let (tag, after) = rest.split_once(closing).unwrap_or((rest, ""));
-    Some((plain, tag, after))
-}
-
 /// Returns the warnings for a template, whose source is `bytes`. Each begins with its line.
 pub(crate) fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<String> {
     let (_, text) = Encoding::decode(bytes);
-    let broken = broken_placeholders(bytes, is_jinja);
+    let broken = if is_jinja { Vec::new() } else { broken_placeholders(bytes) };
     let mut found = Vec::new();
 
     if !is_jinja {

@@ -48,7 +48,6 @@ async fn refuses_mistakes(team: &Team, commands: &[&str]) {
         ("a", "a\n{{ config.port }}", "", 3, "its line 2 has `{{ config.`"),
         ("a", "{{-secret['pw']}}", "", 3, "its line 1 has `{{ secret.`"),
         ("a", "a\n${ config:port}", "", 3, "line 2: this placeholder would be written unrendered"),
-        ("a", "${secret:pw}", r#""engine": "jinja","#, 3, "in Jinja, write `{{ secret.NAME }}`"),
         ("a", "a", r#""mode": "rw","#, 4, "files[0].mode: must be three octal digits"),
         ("a", "${secret:pw}", r#""mode": "0644","#, 2, "allows other users to read it"),
         ("a", "a", r#""mode": "0644" "#, 4, "expected `,`"),
