@@ -154,11 +154,13 @@ impl Demo {
     }
 
     /// Sets the missing values. The last is the binding, which a program beside a real database would set.
+    ///
+    /// Without `--now`, a secret would only be stored at the end of its rollout, and couldn't be rotated before.
     async fn set_missing_values(&self, secrets: &DemoSecrets) -> Result<(), LabError> {
-        self.cli.output(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
-        self.cli.output(&["config", "set", WEB, "web", "workers", "4"]).await?;
-        self.cli.run(&["vault", "set", "own/web/admin-password"], Some(&secrets.admin)).await?;
-        self.cli.run(&["vault", "set", "own/web/session-key"], Some(&secrets.session)).await?;
+        self.cli.output(&["config", "set", WEB, "web", "title", "Our \"forge\"", "--now"]).await?;
+        self.cli.output(&["config", "set", WEB, "web", "workers", "4", "--now"]).await?;
+        self.cli.run(&["vault", "set", "own/web/admin-password", "--now"], Some(&secrets.admin)).await?;
+        self.cli.run(&["vault", "set", "own/web/session-key", "--now"], Some(&secrets.session)).await?;
         let entry =
             json!({"state": "bound", "user": "web_web1", "values": {"host": "db1.example", "port": 5432}});
         self.cli.output(&["bind", WEB, "web", "sql", &entry.to_string()]).await?;
