@@ -209,7 +209,8 @@ async fn missing_provider_is_reported_and_wrong_one_refused() {
     };
     let web = |provider: &str, provision: &str| {
         let entry = json!({"provision": provision, "provider": provider, "credential": "none"});
-        site.web1().module("web").file("web", "x").requires(entry)
+        // Two modules can't have the same file.
+        site.web1().module("web").file(&format!("{provider}-{provision}"), "x").requires(entry)
     };
     let (code, said) = assign("web", &web("db", "postgres"));
     assert_eq!(

@@ -55,7 +55,7 @@ async fn paused(process: &Process, fleet: &Fleet, most_lost: usize) -> Vec<Strin
     let lost: Vec<String> = servers.into_keys().collect();
     assert!(lost.len() <= most_lost, "{lost:?}");
     let pause = &process.status()["run_state"]["paused"];
-    assert_eq!(pause["who"], "the canary rollout");
+    assert_eq!(pause["who"], "staged provisioning");
     let why = pause["why"].as_str().unwrap();
     assert!(why.contains("revision") && lost.iter().any(|name| why.contains(name)), "{why}");
     let (_, page) = process.get("/").unwrap();
