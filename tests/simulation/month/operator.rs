@@ -284,6 +284,10 @@ impl Operator {
             if (was_reset || !world.memory.gaps.is_empty()) && world.machines.waiting_clone() != Some(name) {
                 self.order(world, tally, &["accept", pending["identity"].as_str().unwrap(), "--without-key"])
                     .await;
+                // The message of a machine that the rules rename tells the operator to accept that name.
+                if machine.group == Group::Renamed {
+                    self.order(world, tally, &["accept", &format!("ams-{name}"), "--without-key"]).await;
+                }
             }
         }
     }
