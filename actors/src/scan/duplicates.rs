@@ -25,7 +25,6 @@ use crate::servers::running::{PingResult, RunningServers};
 const STOP_TRIES: u32 = 8;
 const STOP_CHECK_EVERY: Duration = Duration::from_secs(2);
 const FIRST_SCAN_POLL: Duration = Duration::from_millis(100);
-const STARTUP_TRIES: u32 = 10;
 
 /// What a provisioning attempt does with its machine, after the check for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,16 +184,6 @@ impl FleetScanner {
     ) -> PingResult {
         let running_name = self.store.lock().records.running_name(&host);
         let mut original = self.ping_owner(&running_name).await;
-        // Just after a start, the fleet connection may come up a moment later than the one that has found the machine.
-        for _ in 0..STARTUP_TRIES {
-            if !matches!(original, PingResult::Unknown)
-                || self.store.lock().fleet_scan.has_completed_own_scan()
-            {
-                break;
-            }
-            sleep(FIRST_SCAN_POLL).await;
-            original = self.ping_owner(&running_name).await;
-        }
         if version.is_some() && matches!(original, PingResult::Silent) {
             original = self.ping_owner(&running_name).await;
         }
