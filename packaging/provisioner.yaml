@@ -8,9 +8,12 @@
 
 # The provisioning token that servers carry in their provisioning.jwt.
 #token: ""
+# Or, to keep it out of this file:
+#token_file: provisioning.token
 
 # The password of the broker's user `provisioner`.
 #broker_provisioning_password: ""
+#broker_provisioning_password_file: broker.password
 
 # The web UI and the metrics, only for this machine.
 listen: 127.0.0.1:8322

@@ -110,7 +110,14 @@ impl Config {
             },
         };
 
-        if self.canary.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET_CHARS {
+        // A password file that can't be read has been reported already.
+        let is_unread = admission.key_file.is_none()
+            && self.broker_provisioning_password_file.is_some()
+            && admission.secret.expose_secret().is_empty();
+        if self.canary.shared
+            && !is_unread
+            && admission.secret.expose_secret().chars().count() < MIN_SECRET_CHARS
+        {
             let what = format!(
                 "instances that share host key bindings need a secret of at least {MIN_SECRET_CHARS} characters"
             );

@@ -397,7 +397,7 @@ impl ControlConfig {
             }
         };
         let has_user = self.user.is_some();
-        let has_password = self.password.is_some();
+        let has_password = self.password.is_some() || self.password_file.is_some();
         require(has_user, "control.user", has_password, "control.password");
         require(has_password, "control.password", has_user, "control.user");
 

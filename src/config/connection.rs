@@ -16,8 +16,13 @@ use crate::config::settings::Config;
 use crate::environment::SystemContext;
 
 /// The top-level keys of the YAML file that decide where a command connects, and how.
-const CONNECTION_KEYS: [&str; 4] =
-    ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];
+const CONNECTION_KEYS: [&str; 5] = [
+    "control",
+    "choria_cfg",
+    "choria_insecure",
+    "broker_provisioning_password",
+    "broker_provisioning_password_file",
+];
 
 /// Returns the configuration with the problems of its connection settings, and the number of other errors.
 pub(crate) fn load_connection(
@@ -51,7 +56,11 @@ pub(crate) fn load_connection(
 fn concerns_connection(fault: &Fault, has_own_broker: bool) -> bool {
     let Some(key) = &fault.key else { return true };
     match key.split(['.', '[']).next().unwrap_or_default() {
-        "plugin" | "identity" | "choria_insecure" | "broker_provisioning_password" => !has_own_broker,
+        "plugin"
+        | "identity"
+        | "choria_insecure"
+        | "broker_provisioning_password"
+        | "broker_provisioning_password_file" => !has_own_broker,
         // A connection key inside another section may only be indented by mistake.
         section => is_connection_key(section) || key.split('.').any(|part| CONNECTION_KEYS.contains(&part)),
     }

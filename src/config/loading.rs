@@ -63,6 +63,7 @@ pub(super) fn complete(
     let config = if let (Some(mut config), Some(cfg)) = (config, cfg) {
         config.yaml_file = system.absolute(yaml);
         config.choria_file = system.absolute(&choria);
+        config.read_secret_files(&mut faults);
         let has_identity = network::complete(&mut config, cfg, system, &mut faults);
         config.complete(system, &mut faults);
         config.downgrade_unused_errors(&mut faults);
@@ -82,6 +83,7 @@ pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     let mut config = read_yaml(yaml, &mut faults);
     if let Some(config) = &mut config {
         config.yaml_file = system.absolute(yaml);
+        config.read_secret_files_of_providers(&mut faults);
         config.complete_steps(&mut faults);
     }
 

@@ -24,6 +24,9 @@ mod providers_tests;
 mod recorded_tests;
 mod rules_and_certificates;
 mod schema;
+mod secrets;
+#[cfg(test)]
+mod secrets_tests;
 pub(crate) mod sections;
 pub(crate) mod settings;
 #[cfg(test)]

@@ -317,7 +317,8 @@ impl CfgChecker<'_, '_> {
         let is_insecure = matches!(config.security, Security::Insecure);
         let password = &config.broker_provisioning_password;
         let (user, password) = if password.expose_secret().is_empty() {
-            if !is_insecure {
+            // A file that can't be read has been reported already.
+            if !is_insecure && config.broker_provisioning_password_file.is_none() {
                 self.faults.warning(
                     "broker_provisioning_password",
                     "it is not set, so a Choria broker will not let this instance reach servers in provisioning mode",

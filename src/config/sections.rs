@@ -80,6 +80,8 @@ section! {
         user: Option<String> = None, example "provisioner-control";
         /// Password of `control.user`.
         password: Option<SecretString> = None, example "secret";
+        /// File that contains `control.password`. The path is relative to this file.
+        password_file: Option<PathBuf> = None, example "control.password";
         /// CA file that verifies the broker of the control connection. Default: the system's trust store.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/control-ca.pem";
         /// Client certificate file for the control connection.
@@ -98,6 +100,7 @@ impl ControlConfig {
             || self.credentials.is_some()
             || self.user.is_some()
             || self.password.is_some()
+            || self.password_file.is_some()
             || self.has_tls()
     }
 

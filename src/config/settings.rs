@@ -98,6 +98,8 @@ section! {
         /// `plugin.choria.network.provisioning.client_password` in the broker's configuration. Broker addresses, the
         /// identity and the keys are set in choria.cfg. See docs/reference/configuration-files.md#choriacfg.
         broker_provisioning_password: SecretString = SecretString::default();
+        /// (+) File that contains `broker_provisioning_password`. The path is relative to this file.
+        broker_provisioning_password_file: Option<PathBuf> = None, example "broker.password";
         /// (+) Path of this instance's Choria client configuration, relative to this file. `--choria-config` overrides
         /// it.
         choria_cfg: Option<PathBuf> = None, example "choria.cfg";

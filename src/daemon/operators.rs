@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quartermaster_actors::journal::Seal;
-use quartermaster_actors::rules::AdminList;
+use quartermaster_actors::rules::{OperatorCallers, OperatorList};
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use quartermaster_actors::vault::Security;
 use quartermaster_common::clock;
@@ -142,25 +142,40 @@ pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperat
         .map_err(|error| OperatorFileError::Syntax { file: file.to_owned(), line: error.line() })
 }
 
-/// The file of operators as a list of admins. `None` if the configuration doesn't name one.
-pub(crate) fn admin_list(config: &Config) -> Option<AdminList> {
+/// The file of operators as a list of callers. `None` if the configuration doesn't name one.
+pub(crate) fn operator_list(config: &Config) -> Option<OperatorList> {
     let path = config.yaml_file.with_file_name("").join(config.operators.as_ref()?);
-    // Servers only accept a client certificate whose name has this ending, so `init` and `site` add it.
-    let ending = if matches!(config.security, Security::Choria { .. }) { "" } else { ".mcollective" };
+    let uses_tokens = matches!(config.security, Security::Choria { .. });
 
     let read = move |file: &Path| {
         let operators = read_operators(file).map_err(|error| error.to_string())?;
-        let admins = operators.into_iter().filter(|(_, known)| known.role == OperatorRole::Admin);
-        let mut callers: Vec<_> = admins.map(|(name, _)| format!("choria={name}{ending}")).collect();
-        callers.sort();
-        Ok(callers)
+        let with_role = |role| {
+            caller_ids(
+                operators.iter().filter(|(_, known)| known.role == role).map(|(name, _)| name),
+                uses_tokens,
+            )
+        };
+        Ok(OperatorCallers {
+            admins: with_role(OperatorRole::Admin),
+            readers: with_role(OperatorRole::Reader),
+        })
     };
-    Some(AdminList { path, read: Box::new(read) })
+    Some(OperatorList { path, read: Box::new(read) })
+}
+
+/// The caller IDs of these operators, sorted.
+pub(crate) fn caller_ids<'a>(names: impl IntoIterator<Item = &'a String>, uses_tokens: bool) -> Vec<String> {
+    // Servers only accept a client certificate whose name has this ending, so `init` and `site` add it.
+    let ending = if uses_tokens { "" } else { ".mcollective" };
+
+    let mut callers: Vec<_> = names.into_iter().map(|name| format!("choria={name}{ending}")).collect();
+    callers.sort();
+    callers
 }
 
 /// The caller IDs of the admins. Empty if they are unknown; `check` reports a file that can't be read.
 pub(crate) fn admin_callers(config: &Config) -> Vec<String> {
-    admin_list(config).and_then(|list| (list.read)(&list.path).ok()).unwrap_or_default()
+    operator_list(config).and_then(|list| (list.read)(&list.path).ok()).unwrap_or_default().admins
 }
 
 /// Passes a request on if it comes from an operator whose role allows it.

@@ -123,7 +123,7 @@ pub(crate) fn open_rules(config: &Config, path: &Path, table: Option<&Path>) -> 
         table,
         rules_site(config),
         steps.templates().cloned().collect(),
-        super::operators::admin_list(config),
+        super::operators::operator_list(config),
     )
 }
 

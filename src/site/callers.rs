@@ -16,6 +16,8 @@ const READ_ONLY_ACTIONS: &str =
     "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
 /// Stands for all admins in the rules, so a line with it needs no edit when they change.
 pub(super) const ALL_ADMINS: &str = "${fleet.admins}";
+/// The same for all readers. Rules that have it get no line with the names of readers.
+pub(super) const ALL_READERS: &str = "${fleet.readers}";
 /// The caller of a line that has lost all its callers and can't be removed. No client has this name.
 const NOBODY: &str = "choria=nobody";
 /// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
@@ -51,8 +53,13 @@ pub(super) fn facts_line(site: &Description) -> String {
 }
 
 /// The policy of a new site directory, escaped in the same way. It works on both kinds of network.
-pub(super) fn policy_with_references(site: &Description) -> String {
-    let readers = readers_line(site, "", r"\t", r"\n");
+/// One that 0.6.0 created names its readers.
+pub(super) fn policy_with_references(site: &Description, refers_to_readers: bool) -> String {
+    let readers = if refers_to_readers {
+        format!(r"allow\t{ALL_READERS}\t{READ_ONLY_ACTIONS}\t*\t*\n")
+    } else {
+        readers_line(site, "", r"\t", r"\n")
+    };
     let facts = r"allow\t${fleet.callers}\tinventory\t*\t*\n";
     format!(r"policy default deny\n{facts}{readers}allow\t{ALL_ADMINS}\t*\t*\t*\n")
 }
@@ -98,11 +105,13 @@ pub(super) fn update(
         }
     }
 
-    line.replace_all(&rules, |found: &Captures<'_>| update_line(found, &before, after)).into_owned()
+    let adds_readers = before.readers.is_empty() && !rules.contains(ALL_READERS);
+    line.replace_all(&rules, |found: &Captures<'_>| update_line(found, &before, after, adds_readers))
+        .into_owned()
 }
 
 /// Returns what replaces one match of [`LINE`].
-fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -> String {
+fn update_line(line: &Captures<'_>, before: &Description, after: &Description, adds_readers: bool) -> String {
     let part = |name| line.name(name).map_or("", |found| found.as_str());
     let [indent, verb, tab, rest, end] = ["indent", "verb", "tab", "rest", "end"].map(part);
     let listed_callers: Vec<String> = part("callers").split(' ').map(str::to_owned).collect();
@@ -142,7 +151,7 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
     let callers = if callers.is_empty() { NOBODY.to_owned() } else { callers.join(" ") };
 
     let allows_all = verb == "allow" && part("actions") == "*" && !part("anywhere").is_empty();
-    let readers = if (refers_to_admins || lists_admins) && allows_all && before.readers.is_empty() {
+    let readers = if (refers_to_admins || lists_admins) && allows_all && adds_readers {
         readers_line(after, indent, tab, if includes_line_break { end } else { r"\n" })
     } else {
         String::new()
@@ -161,7 +170,9 @@ pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> 
     let new = caller_ids(after, &[after.admins.as_slice(), &after.readers].concat());
 
     let mut advice = Vec::new();
-    let by_reference = if rules.contains(ALL_ADMINS) { caller_ids(after, &after.admins) } else { Vec::new() };
+    let groups = [(ALL_ADMINS, &after.admins), (ALL_READERS, &after.readers)].into_iter();
+    let referred_to = groups.filter(|(reference, _)| rules.contains(reference));
+    let by_reference: Vec<_> = referred_to.flat_map(|(_, names)| caller_ids(after, names)).collect();
     for id in new.iter().filter(|id| !is_named(id) && !by_reference.contains(id)) {
         let policy = default_policy(after);
         advice.push(format!(

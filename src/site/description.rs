@@ -83,7 +83,7 @@ pub(crate) struct DescriptionError {
 }
 
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum DocumentError {
+pub(crate) enum DocumentError {
     #[error("line {}: {source}", source.place.line)]
     Syntax { source: YamlError },
     #[error("line {line}: a second YAML document starts here; keep only one")]
@@ -221,7 +221,7 @@ impl Description {
         lines.join("\n") + "\n"
     }
 
-    pub(super) fn parse(text: &str) -> Result<Self, DocumentError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, DocumentError> {
         Self::default().with_edits(text)
     }
 

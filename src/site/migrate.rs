@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 use super::credentials::PROVISIONING_JWT_FILE;
 use super::description::{host_and_port, parse_address, parse_host};
 use super::files::{digest, unusable};
+use super::git::{PASSWORD_FILE, TOKEN_FILE, is_clone};
 use super::install::key_directory;
 use super::layout::{BROKER_DATA, SERVICE_FOLDER};
 use super::merge::{settings, yaml};
@@ -38,15 +39,31 @@ fn string_at<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
     values.pointer(pointer)?.as_str()
 }
 
-/// The instances use the secrets in provisioner.yaml, so all other files follow an edit there.
+/// The instances use the secrets in provisioner.yaml or in the files that it names, so all other files follow an edit there.
 pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
     let configuration = site.files.get(PROVISIONER_YAML)?.unwrap_or_default();
     let values = yaml::values(&configuration).unwrap_or_default();
 
-    let Shared { token, password, .. } = &mut site.shared;
-    for (secret, key) in [(token, "/token"), (password, "/broker_provisioning_password")] {
-        if let Some(value) = string_at(&values, key) {
-            *secret = Zeroizing::new(value.to_owned());
+    let in_use = |key: &str, name: &str| -> Result<Option<Zeroizing<String>>, SiteError> {
+        if !string_at(&values, &format!("{key}_file")).is_some_and(|path| site.is_own_file(path, name)) {
+            return Ok(string_at(&values, key).map(|value| value.to_owned().into()));
+        }
+
+        let name = format!("provisioner/{name}");
+        let Some(text) = site.files.get(&name)? else { return Ok(None) };
+        if text.trim().is_empty() || text.trim().contains(char::is_control) {
+            let why = format!(
+                "it must contain one line; restore it, or remove it and run `quartermaster site apply --missing {name}`"
+            );
+            return Err(unusable(&site.files.path(&name), why));
+        }
+        Ok(Some(text.trim().to_owned().into()))
+    };
+    let edited = [in_use("/token", TOKEN_FILE)?, in_use("/broker_provisioning_password", PASSWORD_FILE)?];
+
+    for (secret, edited) in [&mut site.shared.token, &mut site.shared.password].into_iter().zip(edited) {
+        if let Some(edited) = edited {
+            *secret = edited;
         }
     }
     Ok(())
@@ -99,6 +116,12 @@ fn check_folder(site: &Site) -> Result<(), SiteError> {
             "it has no {PROVISIONER_YAML}. Pass the site directory that `init` created with --dir. If you have \
              moved the provisioner's files, copy them back"
         );
+        return Err(unusable(&site.dir, why));
+    }
+
+    if is_clone(&site.dir) {
+        let why = "it has site.yaml, but neither the hidden directory .site nor the keys. If it is a git clone, push \
+             your change, and run this command in the site directory that `init` created";
         return Err(unusable(&site.dir, why));
     }
 

@@ -17,6 +17,7 @@ use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 
 use super::credentials::PROVISIONING_JWT_FILE;
 use super::description::{host_and_port, this_machine};
+use super::git::GITIGNORE;
 use super::merge::yaml::flow_style;
 use super::operators::RULES;
 use super::overrides::Override;
@@ -64,7 +65,9 @@ impl Report {
     pub(super) fn new(site: &Site, edited: &BTreeSet<String>) -> Result<Self, SiteError> {
         // Hidden files are the site's own records.
         let mut differences = site.files.changes()?;
-        differences.retain(|change| !change.name.split('/').any(|part| part.starts_with('.')));
+        differences.retain(|change| {
+            change.name == GITIGNORE || !change.name.split('/').any(|part| part.starts_with('.'))
+        });
 
         let files = differences.iter().map(|change| {
             let remark = if edited.contains(&change.name) { " (your edits are kept)" } else { "" };
@@ -351,9 +354,10 @@ impl Steps<'_> {
     fn add_server_and_operator_steps(&mut self) {
         let Site { applied_description: before, description: after, .. } = self.site;
 
-        // Rules that refer to `fleet.admins` produce another configuration even though their file is unchanged.
-        let has_other_admins = before.admins != after.admins;
-        if self.changed.contains(&RULES) || has_other_admins || before.brokers != after.brokers {
+        // Rules that refer to `fleet.admins` or `fleet.readers` produce another configuration even though their file is
+        // unchanged.
+        let has_other_operators = before.admins != after.admins || before.readers != after.readers;
+        if self.changed.contains(&RULES) || has_other_operators || before.brokers != after.brokers {
             let commands = [
                 "quartermaster diff",
                 "quartermaster reprovision --outdated --wait --reason \"the deployment has changed\"",

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use super::comments::{BEFORE_0_6, CURRENT, Comments};
+use super::git::{PASSWORD_FILE, PREVIOUS_TOKEN_FILE, TOKEN_FILE};
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow_style};
@@ -59,6 +60,11 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     let mut folders_with_ca_pem = vec!["provisioner".to_owned()];
 
     add("provisioner", "provisioner.yaml", provisioner_yaml(site)?, SECRET_MODE);
+    if site.has_secret_files() {
+        for (_, name, secret) in secrets(site)? {
+            add("provisioner", name, format!("{}\n", *secret), SECRET_MODE);
+        }
+    }
     add("provisioner", "choria.cfg", provisioner_cfg(site), PUBLIC_MODE);
     add("provisioner", "rules.yaml", rules_yaml(site), SECRET_MODE);
     if description.certificates {
@@ -130,22 +136,44 @@ fn comments(site: &Site) -> &'static Comments {
     if policy_refers_to_fleet_admins(site) { &CURRENT } else { &BEFORE_0_6 }
 }
 
+/// A secret of provisioner.yaml: its key, the name of its file, and its value.
+type ConfigSecret = (&'static str, &'static str, Zeroizing<String>);
+
+fn secrets(site: &Site) -> Result<Vec<ConfigSecret>, SiteError> {
+    let mut secrets = vec![("token", TOKEN_FILE, site.shared.token.clone())];
+    secrets
+        .extend(rotation::previous_token(site)?.map(|token| ("previous_token", PREVIOUS_TOKEN_FILE, token)));
+    secrets.push(("broker_provisioning_password", PASSWORD_FILE, site.shared.password.clone()));
+    Ok(secrets)
+}
+
 fn provisioner_yaml(site: &Site) -> Result<String, SiteError> {
     let Site { description, shared, .. } = site;
     let folder = description.provisioner_install_dir(&site.dir);
     let path = |name: &str| json!(format!("{folder}/{name}"));
 
+    let remark =
+        if site.has_secret_files() { "Keep secrets in other files" } else { "This file contains secrets" };
     let mut text = vec![
-        "# `quartermaster check --print-default` explains every key. This file contains secrets.".to_owned(),
+        format!("# `quartermaster check --print-default` explains every key. {remark}."),
         "strict: true\nchoria_cfg: choria.cfg\nrules: rules.yaml".to_owned(),
     ];
     if site.history.serves_operators {
         text.push("operators: operators.json".to_owned());
     }
 
-    text.push(format!("\ntoken: {}", json!(*shared.token)));
-    text.extend(rotation::provisioner_lines(site)?);
-    text.push(format!("broker_provisioning_password: {}\n", json!(*shared.password)));
+    text.push(String::new());
+    for (key, file, secret) in secrets(site)? {
+        if file == PASSWORD_FILE && rotation::has_rotated_token(site)? {
+            text.push("jwt_verify_token: true".to_owned());
+        }
+        text.push(if site.has_secret_files() {
+            format!("{key}_file: {file}")
+        } else {
+            format!("{key}: {}", json!(*secret))
+        });
+    }
+    text.push(String::new());
 
     if let Some(issuer) = shared.issuer {
         text.extend([
@@ -378,7 +406,9 @@ rules:
 /// permission to read facts would make every running server outdated.
 fn default_policy(site: &Site) -> String {
     if policy_refers_to_fleet_admins(site) {
-        return callers::policy_with_references(&site.description);
+        let earlier = site.history.generated.get(RULES);
+        let refers_to_readers = earlier.is_none_or(|earlier| earlier.0.contains(callers::ALL_READERS));
+        return callers::policy_with_references(&site.description, refers_to_readers);
     }
 
     let earlier = site.history.generated.get(RULES);

@@ -42,6 +42,7 @@ impl Site {
         self.update_operators()?;
         self.update_credentials()?;
         let merged = self.update_generated()?;
+        self.add_gitignore();
 
         // A new service starts with the files that were just generated. An existing record stays as it is.
         if self.description.service {

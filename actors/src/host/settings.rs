@@ -2,6 +2,7 @@
 //! may get a certificate. The daemon, the preflight check and `helper test` read the same settings.
 
 use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use quartermaster_common::section;
@@ -21,9 +22,14 @@ section! {
         /// The provisioning token: the shared secret in each server's provisioning.jwt. Quartermaster sends it with its
         /// requests, and servers refuse requests that have a different token.
         token: SecretString = SecretString::default();
+        /// (+) File that contains `token`, so that this file needs no secret. The path is relative to this file. See
+        /// docs/git.md#secrets.
+        token_file: Option<PathBuf> = None, example "provisioning.token";
         /// (+) The previous provisioning token. During a token rotation, it is used for servers that don't have the new
         /// `token` yet. See docs/rotation.md.
         previous_token: SecretString = SecretString::default();
+        /// (+) File that contains `previous_token`. The path is relative to this file.
+        previous_token_file: Option<PathBuf> = None, example "previous.token";
         /// (+) Refuse a server whose provisioning.jwt contains neither `token` nor `previous_token`, even if the server
         /// accepts Quartermaster's requests. This has no effect without `features.jwt`.
         jwt_verify_token: bool = false;

@@ -111,7 +111,7 @@ impl RuleSet {
     /// Gives `fleet` the values of this network, if a rule reads it.
     pub(super) fn set_fleet(&self, scope: &mut Scope, network: &KnownNetwork) {
         if self.reads_fleet {
-            let value = fleet::value(network, self.admins.as_deref());
+            let value = fleet::value(network, &self.operators);
             scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(value));
         }
     }

@@ -32,10 +32,9 @@ const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
 /// One parsed version of the rules file, with its inventory.
 pub(super) struct RuleSet {
-    /// SHA-256 of the file's text, followed by `admins`.
+    /// SHA-256 of the file's text, followed by `operators`.
     pub digest: Vec<u8>,
-    /// The caller IDs of the deployment's admins, if a rule reads them as `${fleet.admins}`.
-    pub admins: Option<String>,
+    pub operators: fleet::OperatorFields,
     pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
     /// Whether any expression refers to `fleet`.
@@ -227,14 +226,19 @@ impl RuleSet {
             None => None,
         };
 
-        // The caller IDs of the admins are a part of the digest, so that a change of them is rolled out like a change
+        // The caller IDs of the operators are a part of the digest, so that a change of them is rolled out like a change
         // of the rules.
-        let admins = fleet::read_admins(&rules, sources.admins.as_ref(), faults, tracked_files);
+        let operators = fleet::read_operators(&rules, sources.operators.as_ref(), faults, tracked_files);
         let mut hash = Context::new(&SHA256);
         hash.update(text.as_bytes());
-        hash.update(admins.as_deref().unwrap_or_default().as_bytes());
+        hash.update(operators.admins.as_bytes());
+        if !operators.readers.is_empty() {
+            hash.update(b"\n");
+            hash.update(operators.readers.as_bytes());
+        }
 
-        let set = Self { digest: hash.finish().as_ref().to_vec(), admins, lookup, rules, reads_fleet: false };
+        let set =
+            Self { digest: hash.finish().as_ref().to_vec(), operators, lookup, rules, reads_fleet: false };
         let reads_fleet = set.templates().any(|template| refers_to(template, fleet::ROOT));
         Some(Self { reads_fleet, ..set })
     }

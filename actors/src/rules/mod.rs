@@ -41,7 +41,7 @@ use tokio::time::sleep;
 pub(crate) use self::cells::{EMPTY_PAGE, rewrite_cells_in_step};
 pub use self::evaluate::{RuleMatch, RulesDecision};
 use self::file::RuleSet;
-pub use self::fleet::AdminList;
+pub use self::fleet::{OperatorCallers, OperatorList};
 pub(crate) use self::inputs::{depends_on_reported_facts, needs_inventory_rpc};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
@@ -118,9 +118,9 @@ pub(crate) struct RulesSources {
     pub table: Option<PathBuf>,
     /// The expressions of the provider steps, which may read `row` too.
     pub steps: Vec<StepTemplate>,
-    /// The file from which the rules' value `fleet.admins` comes: the caller IDs of the deployment's admins. `None` if
-    /// the configuration doesn't set `operators`.
-    pub admins: Option<AdminList>,
+    /// The file from which the rules' values `fleet.admins` and `fleet.readers` come. `None` if the configuration
+    /// doesn't set `operators`.
+    pub operators: Option<OperatorList>,
     /// The rules are only checked, so the credentials of an HTTP inventory need not exist.
     pub skips_secrets: bool,
 }
@@ -156,16 +156,16 @@ impl Rules {
     ///
     /// `table` replaces the inventory file that the rules name in `lookup.file`. `site` has the deployment's defaults
     /// for responses. `steps` are the templates of its provider steps, which may read a server's inventory row too, and
-    /// `admins` provides the value `fleet.admins`.
+    /// `operators` provides the values `fleet.admins` and `fleet.readers`.
     pub fn open_for_deployment(
         path: &Path,
         table: Option<&Path>,
         site: RulesSite,
         steps: Vec<StepTemplate>,
-        admins: Option<AdminList>,
+        operators: Option<OperatorList>,
     ) -> (Option<Self>, Faults) {
         let table = table.map(Path::to_owned);
-        Self::read(path, RulesSources { table, steps, admins, skips_secrets: false }, site)
+        Self::read(path, RulesSources { table, steps, operators, skips_secrets: false }, site)
     }
 
     fn read(path: &Path, sources: RulesSources, site: RulesSite) -> (Option<Self>, Faults) {
@@ -225,7 +225,7 @@ impl Rules {
         self.active_set().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
-    /// The SHA-256 of the rules in use, and of `fleet.admins` if they read it.
+    /// The SHA-256 of the rules in use, and of `fleet.admins` and `fleet.readers` if they read them.
     ///
     /// It is a part of the revision, so a new digest starts a canary rollout. A new row in the inventory should not
     /// cause that, so the table is left out.

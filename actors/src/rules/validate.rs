@@ -20,12 +20,13 @@ use super::cells::EMPTY_PAGE;
 use super::check::{SERVER_FIELDS, known_parts, with_permissive_policies};
 use super::evaluate::{refers_to, stop_message};
 use super::file::{Rule, RuleSet};
-use super::fleet::{self, AdminList};
+use super::fleet::{self, OperatorCallers, OperatorList};
 use super::reply::{merge, normalize_reply};
 use super::{RulesError, RulesSources};
 
 const DUMMY_COLLECTIVE: &str = "choria";
 const DUMMY_ADMIN: &str = "choria=admin";
+const DUMMY_READER: &str = "choria=reader";
 const DUMMY_CALLER: &str = "choria=quartermaster";
 /// Maximum length of a row's key in messages, in characters.
 const MAX_KEY: usize = 255;
@@ -46,8 +47,10 @@ pub struct RowCounts {
 
 /// Reads and checks the rules. There are no counts if they can't be read, or have no inventory file.
 pub fn validate_rules(path: &Path) -> (Option<RowCounts>, Faults) {
-    let admins = AdminList { path: path.to_owned(), read: Box::new(|_| Ok(vec![DUMMY_ADMIN.to_owned()])) };
-    let sources = RulesSources { admins: Some(admins), skips_secrets: true, ..RulesSources::default() };
+    let callers =
+        OperatorCallers { admins: vec![DUMMY_ADMIN.to_owned()], readers: vec![DUMMY_READER.to_owned()] };
+    let operators = OperatorList { path: path.to_owned(), read: Box::new(move |_| Ok(callers.clone())) };
+    let sources = RulesSources { operators: Some(operators), skips_secrets: true, ..RulesSources::default() };
 
     let (set, mut faults, _) = RuleSet::read(path, &sources);
     let counts = set.and_then(|set| set.validate(&mut faults));
@@ -88,7 +91,7 @@ impl RuleSet {
     fn validate(&self, faults: &mut Faults) -> Option<RowCounts> {
         // This scope has the type of each variable, but no values. Its faults were reported when the rules were read.
         let mut scope = self.unknown_scope(&mut Faults::default());
-        let names = fleet::value_with_fields(DUMMY_COLLECTIVE, DUMMY_ADMIN, DUMMY_CALLER);
+        let names = fleet::value_with_fields(DUMMY_COLLECTIVE, &self.operators, DUMMY_CALLER);
         scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(names));
 
         for rule in self.rules.iter().filter(|rule| rule.may_configure(&scope)) {

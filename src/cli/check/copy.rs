@@ -9,10 +9,16 @@ use quartermaster_common::cli::out::say;
 
 use crate::config::{PACKAGED_FILE, PROVISIONER_YAML};
 use crate::site::install::destination;
+use crate::site::is_clone;
 
 /// Whether `check` should check this configuration from `init` instead of the service's. Prints a note if both may
 /// exist.
 pub(super) fn announce_and_choose_local(file: &Path) -> bool {
+    if file.ancestors().nth(2).is_some_and(is_clone) {
+        say("note: this directory has no keys, so it looks like a git clone; `quartermaster check --rules \
+             provisioner/rules.yaml` and `quartermaster helper test --rules provisioner/rules.yaml` need none\n");
+    }
+
     let packaged = Path::new(PACKAGED_FILE);
     // The paths in its choria.cfg show which directory the files were generated for. `None` if they are already there.
     let made_for = file.parent().and_then(destination);
@@ -47,7 +53,9 @@ pub(super) fn announce_and_choose_local(file: &Path) -> bool {
 
 /// Prints a note if this configuration from `init` was generated for another directory.
 pub(crate) fn note_if_generated_elsewhere(file: &Path) {
-    if let Some(home) = file.parent().and_then(destination) {
+    if let Some(home) = file.parent().and_then(destination)
+        && !file.ancestors().nth(2).is_some_and(is_clone)
+    {
         say(&format!(
             "note: using {PROVISIONER_YAML}, which was generated for {}; the files there may differ. If this \
              directory has moved, run `quartermaster site apply`\n",

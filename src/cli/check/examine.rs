@@ -75,6 +75,12 @@ pub(crate) fn examine(
     examine_web_files(config, faults);
     warn_of_readable_secret(&config.yaml_file, faults);
     warn_of_readable_secret(&config.choria_file, faults);
+    for (key, file) in config.secret_files() {
+        if let Some(mode) = mode_if_granting(WORLD_ACCESSIBLE, file) {
+            let what = format!("every user on this machine can read `{}` (mode {mode:04o})", file.display());
+            faults.warning(&key, what, &how_to_close(file));
+        }
+    }
     schemas
 }
 

@@ -2,9 +2,11 @@
 //! the output and the requests that would be sent to the server. Nothing is sent to the server.
 //!
 //! The configuration can come from an executable that runs once for each server, from a provider, or from a file of
-//! rules. `sample.rs` generates sample input, and `outcome.rs` checks the response.
+//! rules. `sample.rs` generates sample input, and `outcome.rs` checks the response. `keyless.rs` loads the files
+//! for `--rules`.
 
 mod dry_run;
+mod keyless;
 mod outcome;
 mod report;
 mod sample;
@@ -72,6 +74,10 @@ pub struct HelperTestArgs {
     /// problems are only warnings
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
+    /// Test this rules file without keys, secrets or a running instance, for example in CI; --config then defaults to
+    /// the provisioner.yaml beside it
+    #[arg(long, value_name = "FILE", conflicts_with = "real")]
+    pub rules: Option<PathBuf>,
     /// Pass this JSON file to the helper as its input (- is standard input)
     #[arg(long, value_name = "FILE", group = "whom")]
     pub server: Option<PathBuf>,
@@ -93,6 +99,15 @@ pub struct HelperTestArgs {
     /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
+}
+
+/// What is tested.
+struct TestSubject {
+    config: Config,
+    /// `None` for a helper.
+    rules: Option<Rules>,
+    /// The caller IDs of the admins. Empty if they are unknown.
+    admins: Vec<String>,
 }
 
 /// An error that prevents the test from producing a report.
@@ -121,8 +136,17 @@ enum TestError {
 
 /// Runs the helper once and prints a report.
 pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
-    let Some((config, rules)) = load_configuration(args) else { return Exit::Failure };
-    match test(args, &config, rules.as_ref()) {
+    let system = crate::environment::system_context();
+    let (subject, faults) = match &args.rules {
+        Some(file) => keyless::load(args, file, &system),
+        None => load_configuration(args, &system),
+    };
+    if !faults.list().is_empty() {
+        say(&render(&faults, Style::of_terminal(false, system.env)));
+    }
+    let Some(subject) = subject.filter(|_| faults.may_start()) else { return Exit::Failure };
+
+    match test(args, &subject) {
         Ok(report) => {
             // Whoever asks for the secrets wants to see everything.
             let screen = Terminal::of_stdout().zip(Terminal::rows_of_stdout()).filter(|_| !args.show_secrets);
@@ -143,22 +167,21 @@ pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
     }
 }
 
-/// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
-fn load_configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
-    let system = crate::environment::system_context();
+/// Loads the configuration, with those of its problems that affect the helper.
+fn load_configuration(args: &HelperTestArgs, system: &SystemContext<'_>) -> (Option<TestSubject>, Faults) {
     let yaml =
-        args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
+        args.config.clone().or_else(|| initialised_file(system)).unwrap_or_else(|| PACKAGED_FILE.into());
     if args.config.is_none()
-        && let Some(why) = crate::config::why_default_is_inaccessible(&system)
+        && let Some(why) = crate::config::why_default_is_inaccessible(system)
     {
         say(&format!("error: {why}, or use --config\n"));
-        return None;
+        return (None, Faults::default());
     }
     if args.config.is_none() && yaml.as_os_str() != PACKAGED_FILE {
         crate::cli::check::copy::note_if_generated_elsewhere(&yaml);
     }
 
-    let mut loaded = load_files(&yaml, args.choria_config.as_deref(), &system);
+    let mut loaded = load_files(&yaml, args.choria_config.as_deref(), system);
     let mut relevant = Faults::default();
     for fault in loaded.faults.list() {
         let key = fault.key.as_deref().unwrap_or_default();
@@ -176,11 +199,8 @@ fn load_configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> 
 
     let (rules, faults) = loaded.config.as_ref().map_or_default(settings::rules);
     relevant.absorb(faults);
-    if !relevant.list().is_empty() {
-        say(&render(&relevant, Style::of_terminal(false, system.env)));
-    }
 
-    relevant.may_start().then_some((loaded.config?, rules))
+    (loaded.config.map(|config| TestSubject { admins: admin_callers(&config), config, rules }), relevant)
 }
 
 /// Loads the YAML file with the given choria.cfg, or with one that is known to belong to it.
@@ -222,7 +242,8 @@ const fn is_dry_run(args: &HelperTestArgs, config: &Config) -> bool {
 }
 
 /// Gets the input, asks the helper or the rules, and judges the reply.
-fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result<HelperReport, TestError> {
+fn test(args: &HelperTestArgs, subject: &TestSubject) -> Result<HelperReport, TestError> {
+    let (config, rules) = (&subject.config, subject.rules.as_ref());
     let may_be_dry = config.helper_dry_run || rules.is_some();
     if args.dry_run && !may_be_dry {
         return Err(TestError::DryRunNotAllowed);
@@ -257,7 +278,7 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
     };
 
     match reply {
-        Ok(reply) => report.outcome = judge(&reply, &server, config, &report, settings.timeout),
+        Ok(reply) => report.outcome = judge(&reply, &server, subject, &report, settings.timeout),
         Err(error) => report.outcome.errors.push(error),
     }
 
@@ -271,7 +292,7 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
 fn judge(
     reply: &HelperReply,
     server: &ServerInput,
-    config: &Config,
+    TestSubject { config, admins, .. }: &TestSubject,
     report: &HelperReport,
     timeout: Duration,
 ) -> HelperOutcome {
@@ -327,7 +348,7 @@ fn judge(
     if outcome.decision == HelperDecision::Configure {
         let mut findings = policy_findings(reply);
         if findings.is_empty() && knows_callers {
-            findings.extend(locked_out_admins(reply, &admin_callers(config)));
+            findings.extend(locked_out_admins(reply, admins));
         }
         outcome.warnings.extend(findings);
         outcome.warnings.extend(networks.destination_warning(reply).filter(|_| knows_callers));
@@ -409,7 +430,7 @@ fn input(
     };
     let can_reach_instances =
         config.choria_file != Path::new(NO_CHORIA_FILE) || config.control.has_own_connection();
-    let (mut input, origin) = if args.sample {
+    let (mut input, origin) = if args.sample || args.rules.is_some() {
         (sample()?, InputOrigin::Requested)
     } else if can_reach_instances {
         match real_input(config, &identity) {

@@ -28,6 +28,7 @@ const KEYS_OUTSIDE_REVISION: &[&str] = &[
     "admission",
     "broker_port",
     "broker_provisioning_password",
+    "broker_provisioning_password_file",
     "choria_cfg",
     "choria_config",
     "cluster",

@@ -13,6 +13,7 @@ use std::fmt;
 use quartermaster_common::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use zeroize::Zeroizing;
 
 pub(crate) use self::goal::PhaseGoal;
 pub(super) use self::material::has_moved_signer;
@@ -236,21 +237,14 @@ impl fmt::Display for Rotation {
     }
 }
 
-/// The lines that follow `token` in the provisioner's configuration.
-pub(super) fn provisioner_lines(site: &Site) -> Result<Vec<String>, SiteError> {
-    let state = StoredState::read(site)?;
-    let mut lines = Vec::new();
+/// The second provisioning token that the instances accept at present.
+pub(super) fn previous_token(site: &Site) -> Result<Option<Zeroizing<String>>, SiteError> {
+    Rotation::of(site)?.map_or(Ok(None), |rotation| material::previous_token(site, &rotation))
+}
 
-    if let Some(rotation) = &state.rotation
-        && let Some(token) = material::previous_token(site, rotation)?
-    {
-        lines.push(format!("previous_token: {}", json!(*token)));
-    }
-    // This stays after the rotation, because brokers still let the retired provisioning.jwt log in.
-    if state.has_rotated_token {
-        lines.push("jwt_verify_token: true".to_owned());
-    }
-    Ok(lines)
+/// Stays true after the rotation, because brokers still let the retired provisioning.jwt log in.
+pub(super) fn has_rotated_token(site: &Site) -> Result<bool, SiteError> {
+    Ok(StoredState::read(site)?.has_rotated_token)
 }
 
 /// A line for `site show`.

@@ -3,7 +3,7 @@ use quartermaster_test_support::date::clock_of_samples;
 
 use super::{CONFIG, Folder, RULES, claims, has, lacks, refuses, snapshot};
 
-fn released(name: &str) -> Folder {
+pub(super) fn released(name: &str) -> Folder {
     let mut folder = Folder::new();
     folder.replacements.clear();
     let clock = clock_of_samples(&folder.file("bin"));

@@ -262,7 +262,7 @@ fn missing_signer_needs_the_networks_ca() {
 #[test]
 fn edited_token_is_reported() {
     let folder = site("");
-    folder.change(CONFIG, "\ntoken: \"", "\ntoken: \"x");
+    folder.run("sed -i s/^/x/ provisioner/provisioning.token");
     has(&folder.run("quartermaster site apply"), "rotate token");
 }
 

@@ -1,6 +1,7 @@
-//! Tests `quartermaster site`. Only `running` starts brokers and servers.
+//! Tests `quartermaster site`. Only `running` and `git` start brokers and servers.
 mod adopt;
 mod files;
+mod git;
 mod running;
 
 use base64::Engine as _;

@@ -184,3 +184,38 @@ fn large_table_is_read_once_in_little_memory_slow() {
         .unwrap();
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&[run.stdout, run.stderr].concat()));
 }
+
+#[test]
+fn conflict_markers_are_an_error_in_every_format() {
+    let site = InventoryFolder::new();
+    let conflict =
+        |ours: &str, theirs: &str| format!("<<<<<<< HEAD\n{ours}\n=======\n{theirs}\n>>>>>>> main\n");
+    let (ams, paris) = ("web1.example.net,ams", "web2.example.net,paris");
+
+    for (name, format, content) in [
+        ("a.csv", "csv", format!("name,site\n{}", conflict(ams, paris))),
+        ("b.csv", "csv", format!("\u{feff}name,site\n{}", conflict(ams, paris)).replace('\n', "\r\n")),
+        // These are left by somebody who has resolved the conflict in part.
+        ("c.csv", "csv", format!("name,site\n=======,\n{ams}\n")),
+        ("d.csv", "csv", format!("name,site\n>>>>>>> main\n{ams}\n")),
+        ("e.csv", "csv", format!("name,site\n||||||| 1a2b3c4\n{ams}\n")),
+        ("a.json", "json", format!("[\n{}]", conflict(r#"{"name": "a"}"#, r#"{"name": "b"}"#))),
+        ("a.yaml", "yaml", format!("a: {{site: ams}}\n{}", conflict("b: {site: ams}", "c: {site: ams}"))),
+        (
+            "hosts",
+            "ansible",
+            format!("[web]\n{}", conflict("web1.example.net site=ams", "web2.example.net site=ams")),
+        ),
+    ] {
+        site.write(name, content);
+        site.rules(&format!("file: {name}, format: {format}"), BY_SITE);
+        site.check_says(1, &format!("{name}:2:1: error: this line is a conflict marker"));
+    }
+
+    site.write("hosts", "web1.example.net\n");
+    site.write("group_vars/all.yml", conflict("site: ams", "site: paris"));
+    site.check_says(1, "all.yml:1:1: error: this line is a conflict marker");
+
+    site.table("f.csv", "name,site,note\nweb1.example.net,ams,\"Note\n==========\n>>> quoted\"\n", BY_SITE);
+    site.decides("web1", "in ams");
+}

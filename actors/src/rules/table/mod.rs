@@ -200,6 +200,7 @@ impl Table {
         layout: &TableLayout,
         audit: &mut CellAudit,
     ) -> Result<Self, TableError> {
+        refuse_conflict_markers(&text)?;
         let (text, syntax) = normalize_format(text, format, layout)?;
         let is_empty = text.trim().is_empty() || (http_lookup_key.is_none() && text.trim() == "null");
         if is_empty {
@@ -347,6 +348,33 @@ impl Table {
 
     fn error(&self, entry: &Entry, what: impl Into<String>, help: &'static str) -> TableError {
         TableError::new(entry.row.line(&self.text), what, help)
+    }
+}
+
+/// Refuses a text in which a merge has left a conflict. In CSV and INI, the rows of both sides would be valid.
+///
+/// git, Mercurial and Subversion start a marker's line with seven or more equal characters. A line of `=` alone only
+/// counts at git's length, because it may also underline a heading in a cell.
+fn refuse_conflict_markers(text: &str) -> Result<(), TableError> {
+    const LENGTH: usize = 7;
+    let is_marker = |line: &str| {
+        let is_run_of = |sign: char| {
+            let rest = line.trim_start_matches(sign);
+            line.len() - rest.len() >= LENGTH && (rest.is_empty() || rest.starts_with([' ', ',', ';', '\t']))
+        };
+        // A spreadsheet that has saved the file again fills the line with empty cells.
+        ['<', '>'].into_iter().any(is_run_of)
+            || line.starts_with("||||||| ")
+            || line.trim_end_matches([' ', ',', ';', '\t']) == "======="
+    };
+
+    match text.lines().position(is_marker) {
+        Some(index) => Err(TableError::new(
+            index + 1,
+            "this line is a conflict marker of an unfinished merge",
+            "resolve the conflict, and remove its markers",
+        )),
+        None => Ok(()),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 
 use quartermaster_common::child::{WITHHELD_VARIABLES, is_listed};
 use quartermaster_common::config::Faults;
@@ -56,6 +57,8 @@ section! {
         pass: Vec<String> = Vec::new(), example "[AWS_PROFILE]";
         /// Environment variables to set, with their values.
         set: BTreeMap<String, SecretString> = BTreeMap::new(), example "{TZ: UTC}";
+        /// Environment variables to set, each with the file that contains its value. Paths are relative to this file.
+        set_file: BTreeMap<String, PathBuf> = BTreeMap::new(), example "{DNS_TOKEN: dns.token}";
     }
 }
 

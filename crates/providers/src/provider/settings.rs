@@ -40,6 +40,8 @@ section! {
         /// Configuration of the provider, as defined by its schema. It may contain secrets and is never shown.
         /// Relative paths are resolved from the directory of this file.
         config: HiddenMembers = HiddenMembers::default(), example "{endpoint: 'https://dns.example.net'}";
+        /// YAML file with further keys of `config`, such as the secret ones. The path is relative to this file.
+        config_file: Option<PathBuf> = None, example "dns-secrets.yaml";
         /// SHA-256 digest of the executable, as printed by `quartermaster provider lock`. An executable with a
         /// different digest is not started. Default: not checked.
         sha256: Option<ProgramDigest> = None, example "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";

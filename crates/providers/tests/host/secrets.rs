@@ -27,6 +27,7 @@ async fn providers_get_only_the_allowed_variables() {
             mode: inherit,
             pass: pass.iter().map(ToString::to_string).collect(),
             set: [("TZ".into(), "UTC".into())].into(),
+            ..ProviderEnv::default()
         };
         let variables = ours.map(|name| (OsString::from(name), OsString::from("v")));
         rules.apply(variables).into_iter().map(|(name, _)| name.into_string().unwrap()).collect::<Vec<_>>()

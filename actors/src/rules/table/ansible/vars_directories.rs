@@ -16,7 +16,7 @@ use crate::rules::TrackedFiles;
 use crate::rules::table::decoded::{CellCache, DecodedCells};
 use crate::rules::table::file::MAX_FILE;
 use crate::rules::table::index::{RowDefect, RowIndex};
-use crate::rules::table::{TableError, TableLayout};
+use crate::rules::table::{TableError, TableLayout, refuse_conflict_markers};
 use crate::rules::text::read_text;
 
 /// The extensions that may follow the name of a group or host. Only the first that exists is read.
@@ -126,6 +126,10 @@ fn read_variables(
 /// Reads the variables that the rules need from a YAML or JSON file. With `None`, `faults` has the reason.
 fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<DecodedCells> {
     let text = read_text(path, MAX_FILE, faults)?;
+    if let Err(error) = refuse_conflict_markers(&text) {
+        error.report(Severity::Error, path, faults);
+        return None;
+    }
     if is_encrypted(&text) {
         let what = "the file is encrypted with Ansible Vault, so the rules cannot read its variables";
         let help = "if the rules need them, use the output of `ansible-inventory --list`";
