@@ -24,6 +24,7 @@ mod slow {
     pub mod cluster;
     pub mod faults;
     pub mod fleet;
+    mod puppet;
     pub mod rescue;
     pub mod runbooks;
 }
