@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use quartermaster_actors::broker::ServerAddress;
 
 use super::description::{host_and_port, parse_address};
+use super::networks::DEFAULT_NETWORK;
 use super::{Description, Site, SiteError};
 
 const BROKER_FILES: [&str; 7] =
@@ -21,7 +22,7 @@ impl Description {
             // A former host name still leads to the renamed broker, but nothing listens on a former port.
             let is_former_name =
                 self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
-            is_former_name || self.brokers.contains(&known)
+            is_former_name || self.has_broker(&known)
         })
     }
 }
@@ -29,23 +30,28 @@ impl Description {
 impl Site {
     /// The address that this broker had before the change. `None` if it is new.
     pub(super) fn previous_address(&self, broker: &ServerAddress) -> Option<&ServerAddress> {
-        let before = &self.applied_description.brokers;
+        let before = self.applied_description.brokers_in(self.description.network_of(broker));
         let was_renamed = |old: &&ServerAddress| self.description.former_brokers.get(old) == Some(broker);
         before.iter().find(|old| *old == broker).or_else(|| before.iter().find(was_renamed))
     }
 
-    pub(super) fn removed_brokers(&self) -> Vec<ServerAddress> {
+    fn removed_brokers(&self) -> Vec<ServerAddress> {
         let kept: Vec<_> =
-            self.description.brokers.iter().filter_map(|new| self.previous_address(new)).collect();
-        self.applied_description.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
+            self.description.all_brokers().filter_map(|new| self.previous_address(new)).collect();
+        self.applied_description.own_brokers().filter(|old| !kept.contains(old)).cloned().collect()
     }
 
-    /// Whether the brokers must begin with empty storage. A cluster would delete the streams of a single
+    /// Whether a network's brokers must begin with empty storage. A cluster would delete the streams of a single
     /// broker, and would go on counting a member that has left.
-    pub(super) fn resets_storage(&self) -> bool {
-        let becomes_cluster =
-            self.applied_description.own_brokers().len() == 1 && self.description.brokers.len() > 1;
-        becomes_cluster || !self.removed_brokers().is_empty()
+    pub(super) fn resets_storage(&self, network: &str) -> bool {
+        let before = self.applied_description.own_brokers_in(network);
+        let becomes_cluster = before.len() == 1 && self.description.brokers_in(network).len() > 1;
+        becomes_cluster || self.removed_brokers().iter().any(|old| before.contains(old))
+    }
+
+    /// How often a network's brokers have begun with empty storage.
+    pub(super) fn storage_resets(&self, network: &str) -> u32 {
+        self.history.networks.get(network).map_or(self.history.storage_resets, |known| known.storage_resets)
     }
 
     pub(super) fn name_in_cluster(&self, broker: &ServerAddress) -> String {
@@ -57,9 +63,16 @@ impl Site {
     pub(super) fn update_brokers(&mut self) -> Result<(), SiteError> {
         self.update_known_broker_lists()?;
         self.assign_cluster_names();
-        if self.resets_storage() {
-            // The count is part of the name of JetStream's directory, so the brokers get a new one.
+        // The count is part of the name of JetStream's directory, so the brokers get a new one.
+        if self.resets_storage(DEFAULT_NETWORK) {
             self.history.storage_resets += 1;
+        }
+        for network in self.applied_description.networks.keys() {
+            if self.resets_storage(network)
+                && let Some(known) = self.history.networks.get_mut(network)
+            {
+                known.storage_resets += 1;
+            }
         }
 
         for old in self.removed_brokers() {
@@ -72,7 +85,7 @@ impl Site {
         self.move_broker_files()
     }
 
-    /// Records the new list of brokers. Unless the change is forced, it is refused if a list that servers may still
+    /// Records the new lists of brokers. Unless the change is forced, it is refused if a list that servers may still
     /// have would no longer contain a reachable broker.
     fn update_known_broker_lists(&mut self) -> Result<(), SiteError> {
         let mut lists = std::mem::take(&mut self.history.broker_lists);
@@ -80,8 +93,17 @@ impl Site {
             self.applied_description.is_reachable_at_any(list) && !self.description.is_reachable_at_any(list)
         };
 
+        // A network is only removed when it has no servers.
+        let is_of_removed_network = |list: &Vec<String>| {
+            let mut brokers = list.iter().filter_map(|text| parse_address(text).ok());
+            brokers.any(|broker| {
+                self.removed_networks().any(|name| name == self.applied_description.network_of(&broker))
+            })
+        };
+
         if !self.is_forced
-            && let Some(list) = lists.iter().find(|list| becomes_unreachable(list))
+            && let Some(list) =
+                lists.iter().find(|list| becomes_unreachable(list) && !is_of_removed_network(list))
         {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because servers that only know {} would find no broker. To change a \
@@ -93,7 +115,9 @@ impl Site {
         }
 
         lists.retain(|list| !becomes_unreachable(list));
-        lists.insert(self.description.brokers.iter().map(host_and_port).collect());
+        for network in self.description.network_names() {
+            lists.insert(self.description.brokers_in(network).iter().map(host_and_port).collect());
+        }
         self.history.broker_lists = lists;
         Ok(())
     }
@@ -115,7 +139,8 @@ impl Site {
         for broker in new {
             // A renamed broker may still have this name.
             let mut name = self.description.short_name(broker);
-            while members.values().any(|taken| *taken == name) {
+            let peers = self.description.peers_of(broker);
+            while peers.iter().any(|peer| members.get(&host_and_port(peer)) == Some(&name)) {
                 name.insert_str(0, "new-");
             }
             members.insert(host_and_port(broker), name);

@@ -11,8 +11,9 @@ use quartermaster_common::address::without_credentials;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 
-use super::description::{parse_address, parse_host, parse_operator_name};
+use super::description::{parse_address, parse_host, parse_network_name, parse_operator_name};
 use super::install::{InstallArgs, install};
+use super::networks::DEFAULT_NETWORK;
 use super::operators::DescribeInvitations;
 use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
 
@@ -47,9 +48,16 @@ enum SiteCommand {
         #[arg(value_name = "KEY=VALUE", required = true)]
         settings: Vec<String>,
     },
-    /// Add brokers, instances, admins or readers
-    Add(MemberArgs),
-    /// Remove brokers, former broker names, instances, admins or readers
+    /// Add brokers, a broker network, instances, admins or readers
+    Add {
+        #[command(flatten)]
+        members: MemberArgs,
+        /// The brokers of the network, each as HOST or HOST:PORT
+        #[arg(long = "broker", value_name = "HOST", num_args = 1.., value_delimiter = ',')]
+        #[arg(required_if_eq("kind", "network"))]
+        brokers: Vec<String>,
+    },
+    /// Remove brokers, former broker names, broker networks, instances, admins or readers
     Remove(MemberArgs),
     /// Rename a broker, instance, admin or reader
     Rename {
@@ -77,6 +85,8 @@ struct MemberArgs {
 enum MemberKind {
     #[value(alias = "brokers")]
     Broker,
+    #[value(alias = "networks")]
+    Network,
     #[value(alias = "instances")]
     Instance,
     #[value(alias = "admins")]
@@ -96,10 +106,20 @@ pub(crate) fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut O
         SiteCommand::Set { settings } => edit_and_commit(args, invitations, |site| {
             settings.iter().try_for_each(|setting| set(&mut site.description, setting))
         }),
-        SiteCommand::Add(MemberArgs { kind, names }) => edit_and_commit(args, invitations, |site| {
-            refuse_credentials(*kind, names)?;
-            names.iter().try_for_each(|name| replace_member(&mut site.description, *kind, None, Some(name)))
-        }),
+        SiteCommand::Add { members: MemberArgs { kind: MemberKind::Network, names }, brokers } => {
+            edit_and_commit(args, invitations, |site| add_network(&mut site.description, names, brokers))
+        }
+        SiteCommand::Add { brokers, .. } if !brokers.is_empty() => {
+            Err(SiteError::Usage("--broker only applies to `site add network`: omit it".to_owned()))
+        }
+        SiteCommand::Add { members: MemberArgs { kind, names }, .. } => {
+            edit_and_commit(args, invitations, |site| {
+                refuse_credentials(*kind, names)?;
+                names
+                    .iter()
+                    .try_for_each(|name| replace_member(&mut site.description, *kind, None, Some(name)))
+            })
+        }
         SiteCommand::Remove(MemberArgs { kind, names }) => edit_and_commit(args, invitations, |site| {
             refuse_credentials(*kind, names)?;
             names.iter().try_for_each(|name| replace_member(&mut site.description, *kind, Some(name), None))
@@ -159,6 +179,41 @@ fn refuse_credentials(kind: MemberKind, names: &[String]) -> Result<(), String> 
     Ok(())
 }
 
+/// Adds a network, or further brokers to an existing one.
+fn add_network(site: &mut Description, names: &[String], brokers: &[String]) -> Result<(), String> {
+    refuse_credentials(MemberKind::Broker, brokers)?;
+    let ([name], [_, ..]) = (names, brokers) else {
+        return Err("add one network at a time, with `site add network NAME --broker HOST...`".to_owned());
+    };
+
+    let name = parse_network_name(name).map_err(|error| error.to_string())?;
+    let list = site.networks.entry(name).or_default();
+    for broker in brokers {
+        let broker = parse_address(broker).map_err(|error| error.to_string())?;
+        if !list.contains(&broker) {
+            list.push(broker);
+        }
+    }
+    Ok(())
+}
+
+fn remove_network(site: &mut Description, name: &str) -> Result<(), String> {
+    if name == DEFAULT_NETWORK {
+        return Err(
+            "the network `default` can't be removed, because servers are provisioned through it".to_owned()
+        );
+    }
+
+    let brokers = site.networks.remove(name).ok_or_else(|| {
+        format!(
+            "site.yaml has no network {name:?}; run `quartermaster site show` to see its networks. If you \
+             declared it in provisioner.yaml, remove it there"
+        )
+    })?;
+    site.former_brokers.retain(|_, present| !brokers.contains(present));
+    Ok(())
+}
+
 /// Adds a member (only `new`), removes one (only `old`), or renames one (both).
 fn replace_member(
     site: &mut Description,
@@ -168,6 +223,11 @@ fn replace_member(
 ) -> Result<(), String> {
     let (list, new) = match kind {
         MemberKind::Broker => return replace_broker(site, old, new),
+        MemberKind::Network if let (Some(name), None) = (old, new) => return remove_network(site, name),
+        MemberKind::Network => {
+            return Err("a network can't be renamed; add another one, move the servers, and remove this one"
+                .to_owned());
+        }
         MemberKind::Instance => (&mut site.instances, new.map(parse_host)),
         MemberKind::Admin => (&mut site.admins, new.map(parse_operator_name)),
         MemberKind::Reader => (&mut site.readers, new.map(parse_operator_name)),
@@ -206,12 +266,13 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
 
     match (old, &new) {
         (Some(old), Some(new)) => {
-            if !site.brokers.contains(&old) {
+            if !site.has_broker(&old) {
                 return Err(format!("{} is a former name of a broker; use its current name", old.host()));
             }
 
             // `former_brokers` maps each former address to the present one, so those follow the rename too.
-            for address in site.brokers.iter_mut().chain(site.former_brokers.values_mut()) {
+            let present = site.brokers.iter_mut().chain(site.networks.values_mut().flatten());
+            for address in present.chain(site.former_brokers.values_mut()) {
                 if *address == old {
                     address.clone_from(new);
                 }
@@ -219,7 +280,9 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
             site.former_brokers.insert(old, new.clone());
         }
         (Some(old), None) => {
-            site.brokers.retain(|broker| *broker != old);
+            for list in site.networks.values_mut().chain([&mut site.brokers]) {
+                list.retain(|broker| *broker != old);
+            }
             site.former_brokers.retain(|former, present| *former != old && *present != old);
         }
         (None, Some(new)) if !site.brokers.contains(new) => site.brokers.push(new.clone()),
@@ -235,14 +298,14 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
 
 /// Finds a present or former address. The port may be left out if the host has only one broker.
 fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> {
-    let mut known = site.brokers.iter().chain(site.former_brokers.keys());
-    let on_host: Vec<_> = known.clone().filter(|broker| broker.host().eq_ignore_ascii_case(name)).collect();
+    let known = || site.all_brokers().chain(site.former_brokers.keys());
+    let on_host: Vec<_> = known().filter(|broker| broker.host().eq_ignore_ascii_case(name)).collect();
     if let [only] = on_host.as_slice() {
         return Ok((*only).clone());
     }
 
     let wanted = parse_address(name).map_err(|error| error.to_string())?;
-    known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown_member_error(name))
+    known().find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown_member_error(name))
 }
 
 fn unknown_member_error(name: &str) -> String {

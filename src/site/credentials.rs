@@ -24,6 +24,7 @@ use zeroize::Zeroizing;
 
 use super::files::unusable;
 use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_terms};
+use super::networks::DEFAULT_NETWORK;
 use super::{Description, Site, SiteError, read_offline_file, texts};
 use crate::daemon::operators::{OperatorRole, REPLIES, REQUESTS};
 
@@ -117,7 +118,7 @@ impl Site {
             }
         }
 
-        let brokers = self.description.own_brokers().to_vec();
+        let brokers: Vec<_> = self.description.own_brokers().cloned().collect();
         for broker in &brokers {
             self.update_broker_credentials(broker)?;
         }
@@ -366,7 +367,7 @@ impl Site {
     /// Signs provisioning.jwt. What an operator has added to the previous one stays.
     pub(crate) fn make_provisioning_jwt(&mut self) -> Result<(), SiteError> {
         let key = self.provisioning_jwt_signing_key()?;
-        let urls = self.description.urls();
+        let urls = self.description.urls(DEFAULT_NETWORK);
         let image = ImageToken {
             token: &self.shared.token,
             urls: &urls,

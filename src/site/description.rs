@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quartermaster_actors::broker::{ServerAddress, ServerAddressError};
+use quartermaster_actors::model::NetworkName;
 use quartermaster_common::config::yaml::{self, YamlError, YamlNode, YamlValue};
 use quartermaster_common::duration::{DurationError, parse_duration, show_duration};
 use quartermaster_common::suggest::{hint, near};
@@ -18,6 +19,7 @@ use quartermaster_vault_client::is_confidential;
 use serde_json::{Value, json};
 
 use super::merge::yaml::flow_style;
+use super::networks::DEFAULT_NETWORK;
 use super::overrides::Override;
 
 pub(crate) const DESCRIPTION: &str = "site.yaml";
@@ -50,7 +52,10 @@ pub(crate) struct Description {
     pub upgrades: bool,
     /// How long the credentials of provisioner, brokers and operators are valid.
     pub validity: Duration,
+    /// The brokers of the network `default`, through which servers are provisioned.
     pub brokers: Vec<ServerAddress>,
+    /// The brokers of each further network, by its name.
+    pub networks: BTreeMap<String, Vec<ServerAddress>>,
     /// Maps the former address of each renamed broker, which servers may still use, to its present one.
     pub former_brokers: BTreeMap<ServerAddress, ServerAddress>,
     /// The domain whose SRV records name the brokers for servers in provisioning mode.
@@ -112,6 +117,12 @@ pub(crate) enum ValueError {
     WebSocket,
     #[error("write each entry as FORMER=CURRENT, with the broker's former and current address")]
     Renaming,
+    #[error("write each network as NAME=BROKER,BROKER, or in site.yaml as `NAME: [BROKER, BROKER]`")]
+    Network,
+    #[error(transparent)]
+    NetworkName(<NetworkName as TryFrom<String>>::Error),
+    #[error("the network {0} is listed twice")]
+    RepeatedNetwork(String),
     #[error("{0:?} is not a host name")]
     Host(String),
     #[error(
@@ -137,6 +148,7 @@ impl Default for Description {
             upgrades: false,
             validity: Duration::from_secs(2 * 365 * DAY),
             brokers: Vec::new(),
+            networks: BTreeMap::new(),
             former_brokers: BTreeMap::new(),
             srv_domain: None,
             broker_folder: None,
@@ -159,8 +171,13 @@ impl Description {
     }
 
     /// The comment, key and value of each line. Only the first key of a group has a comment.
-    fn entries(&self) -> [(&'static str, &'static str, Value); 20] {
+    fn entries(&self) -> [(&'static str, &'static str, Value); 21] {
         let brokers: Vec<_> = self.brokers.iter().map(host_and_port).collect();
+        let networks: BTreeMap<_, Vec<_>> = self
+            .networks
+            .iter()
+            .map(|(name, list)| (name, list.iter().map(host_and_port).collect()))
+            .collect();
         let former: BTreeMap<_, _> =
             self.former_brokers.iter().map(|(old, new)| (host_and_port(old), host_and_port(new))).collect();
         let validity = match self.validity.as_secs() {
@@ -180,6 +197,7 @@ impl Description {
             ("", "former_brokers", json!(former)),
             ("", "broker_folder", json!(self.broker_folder)),
             ("", "broker_data", json!(self.broker_data)),
+            ("", "networks", json!(networks)),
             ("Quartermaster.", "instances", json!(self.instances)),
             ("", "cluster", json!(self.cluster)),
             ("", "service", json!(self.service)),
@@ -194,8 +212,8 @@ impl Description {
 
     /// The text of site.yaml.
     pub(super) fn text(&self) -> String {
-        // Releases before 0.5.0 refuse this key, so only a site that uses it has it.
-        self.text_with(&[]).replace("\nupgrades: false\n", "\n")
+        // Earlier releases refuse these keys, so only a site that uses them has them.
+        self.text_with(&[]).replace("\nupgrades: false\n", "\n").replace("\nnetworks: {}\n", "\n")
     }
 
     /// Like [`Self::text`], but an overridden key has the value that is in effect, and a comment that says where it is
@@ -276,10 +294,11 @@ impl Description {
             "upgrades" => self.upgrades = parse_boolean(value)?,
             "srv_domain" => self.srv_domain = parse_optional(value.trim_end_matches('.'), parse_host)?,
             // A password may contain the separators, so the error for one item could quote a part of it.
-            "brokers" | "former_brokers" if value.contains('@') => {
+            "brokers" | "networks" | "former_brokers" if value.contains('@') => {
                 return Err(ValueError::NotHostAndPort.to_string());
             }
             "brokers" => self.brokers = parse_list(value, parse_address)?,
+            "networks" => self.networks = parse_networks(value).map_err(|error| error.to_string())?,
             "former_brokers" => {
                 self.former_brokers = parse_list(value, parse_renaming)?.into_iter().collect();
             }
@@ -351,20 +370,14 @@ impl Description {
         let refuse =
             |key: &str, why: &str| Err(DescriptionError { key: key.to_owned(), why: why.to_owned() });
 
-        for (key, count) in [
-            ("names", self.names.len()),
-            ("brokers", self.brokers.len()),
-            ("instances", self.instances.len()),
-            ("admins", self.admins.len()),
-        ] {
+        for (key, count) in
+            [("names", self.names.len()), ("instances", self.instances.len()), ("admins", self.admins.len())]
+        {
             if count == 0 {
                 return refuse(key, "the list is empty; add at least one entry");
             }
         }
 
-        if first_duplicate(&self.brokers).is_some() {
-            return refuse("brokers", "one broker is listed twice");
-        }
         if let Some(name) = first_duplicate(&self.instances) {
             return refuse("instances", &format!("{name} is listed twice"));
         }
@@ -379,25 +392,24 @@ impl Description {
             );
         }
 
-        let has_peers = self.brokers.len() > 1 && !self.joined;
-        if has_peers && self.brokers.len() == 2 {
-            return refuse(
-                "brokers",
-                "list one broker or three; with two, JetStream stops working when either \
-                 is down",
-            );
+        check_broker_list(&self.brokers, !self.joined).or_else(|why| refuse("brokers", &why))?;
+        for (name, brokers) in &self.networks {
+            if name == DEFAULT_NETWORK {
+                return refuse(
+                    "networks",
+                    "`default` is the network of the key `brokers`; choose another name",
+                );
+            }
+            check_broker_list(brokers, true).or_else(|why| refuse(&format!("networks.{name}"), &why))?;
         }
-        let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
-        if has_peers && self.brokers.iter().any(lacks_peer_port) {
-            let why = format!(
-                "the port is too high, because brokers connect to each other on that port plus \
-                 {PEER_PORT_OFFSET}; choose a lower one"
-            );
-            return refuse("brokers", &why);
+        if let Some(broker) = first_duplicate(self.all_brokers()) {
+            let why =
+                format!("{} is in two networks; give each network its own brokers", host_and_port(broker));
+            return refuse("networks", &why);
         }
 
         for (old, new) in &self.former_brokers {
-            if self.brokers.contains(old) || !self.brokers.contains(new) {
+            if self.has_broker(old) || !self.has_broker(new) {
                 let why = format!(
                     "`brokers` must list the current address {}, and not the former address {}",
                     host_and_port(new),
@@ -406,6 +418,27 @@ impl Description {
                 return refuse("former_brokers", &why);
             }
         }
+        Ok(())
+    }
+}
+
+/// Checks the brokers of one network. `is_generated`: the site makes their files, and so connects them.
+fn check_broker_list(brokers: &[ServerAddress], is_generated: bool) -> Result<(), String> {
+    let has_peers = is_generated && brokers.len() > 1;
+    let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
+
+    if brokers.is_empty() {
+        Err("the list is empty; add at least one entry".to_owned())
+    } else if first_duplicate(brokers).is_some() {
+        Err("one broker is listed twice".to_owned())
+    } else if has_peers && brokers.len() == 2 {
+        Err("list one broker or three; with two, JetStream stops working when either is down".to_owned())
+    } else if has_peers && brokers.iter().any(lacks_peer_port) {
+        Err(format!(
+            "the port is too high, because brokers connect to each other on that port plus \
+             {PEER_PORT_OFFSET}; choose a lower one"
+        ))
+    } else {
         Ok(())
     }
 }
@@ -479,6 +512,34 @@ pub(super) fn parse_address(text: &str) -> Result<ServerAddress, ValueError> {
     Ok(ServerAddress::new(name, address.port()))
 }
 
+/// Parses `NAME=BROKER,BROKER,NAME=BROKER`: each broker belongs to the last name before it.
+fn parse_networks(value: &str) -> Result<BTreeMap<String, Vec<ServerAddress>>, ValueError> {
+    let mut networks = BTreeMap::new();
+    let mut current = None;
+
+    for item in value.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        let mut broker = item;
+        if let Some((name, rest)) = item.split_once('=') {
+            let name = parse_network_name(name.trim())?;
+            if networks.insert(name.clone(), Vec::new()).is_some() {
+                return Err(ValueError::RepeatedNetwork(name));
+            }
+            current = Some(name);
+            broker = rest.trim();
+        }
+
+        let brokers = current.as_ref().and_then(|name| networks.get_mut(name)).ok_or(ValueError::Network)?;
+        if !broker.is_empty() {
+            brokers.push(parse_address(broker)?);
+        }
+    }
+    Ok(networks)
+}
+
+pub(super) fn parse_network_name(text: &str) -> Result<String, ValueError> {
+    Ok(NetworkName::try_from(text.to_owned()).map_err(ValueError::NetworkName)?.into())
+}
+
 /// Parses `FORMER=PRESENT`, two addresses of one broker.
 fn parse_renaming(text: &str) -> Result<(ServerAddress, ServerAddress), ValueError> {
     let (old, new) = text.split_once('=').ok_or(ValueError::Renaming)?;
@@ -543,8 +604,11 @@ mod tests {
 
     #[test]
     fn broker_list_hides_password_with_comma() {
-        for (key, value) in [("brokers", "joe:hunter,two@b:1"), ("former_brokers", "joe:hunter=two@a:1=b:1")]
-        {
+        for (key, value) in [
+            ("brokers", "joe:hunter,two@b:1"),
+            ("networks", "east=joe:hunter,two@b:1"),
+            ("former_brokers", "joe:hunter=two@a:1=b:1"),
+        ] {
             let error = Description::default().set(key, value).unwrap_err().to_string();
             assert!(error.contains("write a host name") && !error.contains("hunter"), "{error}");
         }

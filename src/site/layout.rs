@@ -12,6 +12,7 @@ use quartermaster_actors::broker::ServerAddress;
 
 use super::Description;
 use super::description::{FIRST_ADMIN, HERE};
+use super::networks::DEFAULT_NETWORK;
 use crate::daemon::operators::OperatorRole;
 
 pub(super) const SERVICE_FOLDER: &str = "/etc/quartermaster";
@@ -66,15 +67,19 @@ impl Description {
 
     /// Relative to the site directory.
     pub(super) fn broker_subdirectory(&self, broker: &ServerAddress) -> String {
-        if self.brokers.len() == 1 || self.joined {
-            return "broker".to_owned();
+        let folder = match self.network_of(broker) {
+            DEFAULT_NETWORK => "broker".to_owned(),
+            network => format!("networks/{network}/broker"),
+        };
+        if self.peers_of(broker).len() == 1 || self.is_foreign(broker) {
+            return folder;
         }
-        format!("broker/{}", self.short_name(broker))
+        format!("{folder}/{}", self.short_name(broker))
     }
 
-    /// The broker's host, with the port if that is needed to tell it from the others.
+    /// The broker's host, with the port if that is needed to tell it from the others in its network.
     pub(super) fn short_name(&self, broker: &ServerAddress) -> String {
-        match self.brokers.iter().filter(|other| other.host() == broker.host()).count() {
+        match self.peers_of(broker).iter().filter(|other| other.host() == broker.host()).count() {
             1 => broker.host().to_owned(),
             _ => format!("{}-{}", broker.host(), broker.port()),
         }
@@ -83,7 +88,9 @@ impl Description {
     pub(crate) fn broker_install_dir(&self, site_dir: &Path, broker: &ServerAddress) -> String {
         match self.broker_folder.as_deref() {
             // Only a single broker beside a provisioner that is started by hand runs from the site directory.
-            None if self.is_packaged() || self.joined || self.brokers.len() > 1 => BROKER_FOLDER.to_owned(),
+            None if self.is_packaged() || self.joined || self.peers_of(broker).len() > 1 => {
+                BROKER_FOLDER.to_owned()
+            }
             None | Some(HERE) => site_dir.join(self.broker_subdirectory(broker)).display().to_string(),
             Some(folder) => folder.to_owned(),
         }
@@ -104,15 +111,9 @@ impl Description {
 
     /// Whether two brokers on one host would use the same directory for their data.
     pub(super) fn has_colliding_brokers(&self, site_dir: &Path) -> bool {
-        let brokers = self.own_brokers();
-        let stores: BTreeSet<_> =
-            brokers.iter().map(|broker| (broker.host(), self.broker_store(site_dir, broker, 0))).collect();
-        stores.len() < brokers.len()
-    }
-
-    /// The brokers whose files are in the site directory.
-    pub(super) fn own_brokers(&self) -> &[ServerAddress] {
-        if self.joined { &[] } else { &self.brokers }
+        let mut stores = BTreeSet::new();
+        self.own_brokers()
+            .any(|broker| !stores.insert((broker.host(), self.broker_store(site_dir, broker, 0))))
     }
 
     /// The host of a broker, followed by those that it had before it was renamed, which servers may still
@@ -127,9 +128,9 @@ impl Description {
         hosts
     }
 
-    /// The URLs of the brokers, separated by commas.
-    pub(super) fn urls(&self) -> String {
-        self.brokers.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    /// The URLs of a network's brokers, separated by commas.
+    pub(super) fn urls(&self, network: &str) -> String {
+        self.brokers_in(network).iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
 
     pub(super) fn operators(&self) -> Vec<SiteOperator> {

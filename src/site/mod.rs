@@ -22,6 +22,8 @@ mod keys;
 mod layout;
 mod merge;
 mod migrate;
+mod networks;
+mod occupancy;
 mod operators;
 mod overrides;
 mod renew;

@@ -37,6 +37,15 @@ fn value_at(values: &Value, pointer: &str) -> Value {
     values.pointer(pointer).cloned().unwrap_or_default()
 }
 
+/// The brokers that provisioner.yaml has for each of these networks.
+fn network_brokers<'a>(values: &Value, names: impl Iterator<Item = &'a String>) -> Value {
+    let brokers = |name| {
+        let server = value_at(values, &format!("/fleet/networks/{name}/server"));
+        Value::from(server.as_str().map(without_credentials))
+    };
+    names.map(|name| (name.clone(), brokers(name))).collect()
+}
+
 fn is_cluster(values: &Value) -> Value {
     let has_mode = value_at(values, "/cluster/mode").as_str().is_some_and(|mode| mode != "off");
     (has_mode || value_at(values, "/leader_election") == true).into()
@@ -59,6 +68,12 @@ impl Site {
                 value: read(&edited),
                 file: PROVISIONER_YAML,
             }));
+
+            let names = || self.description.networks.keys();
+            if network_brokers(&edited, names()) != network_brokers(&generated, names()) {
+                let value = network_brokers(&edited, names());
+                found.push(Override { key: "networks", value, file: PROVISIONER_YAML });
+            }
         }
 
         if let Some(edited) = self.files.get(CHORIA_FILE)?

@@ -18,6 +18,7 @@ use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 use super::credentials::PROVISIONING_JWT_FILE;
 use super::description::{host_and_port, this_machine};
 use super::merge::yaml::flow_style;
+use super::networks::DEFAULT_NETWORK;
 use super::operators::RULES;
 use super::overrides::Override;
 use super::texts::PKI;
@@ -76,6 +77,7 @@ impl Report {
         steps.add_preparations();
         steps.add_broker_steps();
         steps.add_instance_steps();
+        steps.add_network_steps();
         steps.add_server_and_operator_steps();
 
         let overrides = site.overrides()?.into_iter();
@@ -178,7 +180,7 @@ impl Steps<'_> {
                 let new = new.host();
                 self.add(format!(
                     "Make both {new} and {old} resolve to the renamed broker. Servers need the old name for as \
-                     long as it is in their provisioning.jwt."
+                     long as it is in their provisioning.jwt or their configuration."
                 ));
             }
         }
@@ -194,8 +196,11 @@ impl Steps<'_> {
                 "Keep the SRV records of {old} for as long as a provisioning.jwt names that domain."
             ));
         }
-        if has_other_brokers && let Some(warning) = peer_warning(self.site) {
-            self.add(warning);
+        for network in after.network_names().filter(|name| before.brokers_in(name) != after.brokers_in(name))
+        {
+            if let Some(warning) = peer_warning(after.own_brokers_in(network)) {
+                self.add(warning);
+            }
         }
 
         if after.vault.is_some() && before.names != after.names {
@@ -207,7 +212,7 @@ impl Steps<'_> {
 
     fn add_broker_steps(&mut self) {
         let site = self.site;
-        let Site { applied_description: before, description: after, dir, .. } = site;
+        let after = &site.description;
 
         let has_new_broker = after.brokers.iter().any(|broker| site.previous_address(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
@@ -217,20 +222,31 @@ impl Steps<'_> {
             );
         }
 
+        for network in after.network_names() {
+            self.add_broker_restarts(network);
+        }
+    }
+
+    fn add_broker_restarts(&mut self, network: &str) {
+        let site = self.site;
+        let Site { applied_description: before, description: after, dir, .. } = site;
+
         // JetStream has to start afresh when a single broker becomes a cluster, or when a broker leaves.
-        let is_reset = site.resets_storage();
+        let is_reset = site.resets_storage(network);
         if is_reset {
-            let old: Vec<_> = before.brokers.iter().map(host_and_port).collect();
+            let records = match network {
+                DEFAULT_NETWORK => ", and Quartermaster will write its records again",
+                _ => "",
+            };
             self.add(format!(
-                "Stop {}, but leave Quartermaster running. JetStream will start with empty storage, and \
-                 Quartermaster will write its records again. Back up your own streams first; the old data stays \
-                 on disk.",
-                old.join(", ")
+                "Stop {}, but leave Quartermaster running. JetStream will start with empty storage{records}. Back \
+                 up your own streams first; the old data stays on disk.",
+                list_of(before.brokers_in(network))
             ));
         }
 
-        let resets = site.history.storage_resets;
-        for broker in after.own_brokers() {
+        let resets = site.storage_resets(network);
+        for broker in after.own_brokers_in(network) {
             if self.changed_in(&after.broker_subdirectory(broker)).is_empty() {
                 continue;
             }
@@ -345,6 +361,41 @@ impl Steps<'_> {
                  signing key.",
                 before.provisioner_install_dir(dir)
             ));
+        }
+    }
+
+    /// What the rules have to follow, and the brokers that are no longer needed.
+    fn add_network_steps(&mut self) {
+        let site = self.site;
+        let Site { applied_description: before, description: after, dir, .. } = site;
+
+        for (name, _) in after.networks.iter().filter(|(name, brokers)| before.brokers_in(name) != *brokers) {
+            self.add(format!(
+                "To send servers to the network {name}, set `plugin.choria.middleware_hosts: {}` for them in your \
+                 rules or helper; see docs/networks.md.",
+                after.urls(name)
+            ));
+        }
+
+        for name in site.removed_networks() {
+            let brokers = before.brokers_in(name);
+            self.add(format!(
+                "Make sure that your rules, inventory or helper send no new server to {}.",
+                list_of(brokers)
+            ));
+
+            for broker in brokers {
+                let install_dir = before.broker_install_dir(dir, broker);
+                let address = host_and_port(broker);
+                if Path::new(&install_dir).starts_with(dir) {
+                    self.add(format!("Stop the broker {address}."));
+                } else {
+                    self.add(format!(
+                        "Stop and disable the broker {address}. Delete {install_dir} on that machine, because it \
+                         contains the broker's keys."
+                    ));
+                }
+            }
         }
     }
 
@@ -473,9 +524,8 @@ pub(crate) fn srv_records(site: &Site) -> Vec<String> {
     site.description.brokers.iter().map(record).collect()
 }
 
-/// The warning about the unprotected ports between brokers, if the site has a cluster of them.
-pub(crate) fn peer_warning(site: &Site) -> Option<String> {
-    let brokers = site.description.own_brokers();
+/// The warning about the unprotected ports between brokers, if they are a cluster.
+pub(crate) fn peer_warning(brokers: &[ServerAddress]) -> Option<String> {
     if brokers.len() < 2 {
         return None;
     }
@@ -487,6 +537,10 @@ pub(crate) fn peer_warning(site: &Site) -> Option<String> {
         "The brokers connect to each other on port {ports} without authentication or TLS. Use a firewall to \
          block that port for all other machines."
     ))
+}
+
+fn list_of(brokers: &[ServerAddress]) -> String {
+    brokers.iter().map(host_and_port).collect::<Vec<_>>().join(", ")
 }
 
 fn scp_target(host: &str, path: &str) -> String {

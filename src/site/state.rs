@@ -57,9 +57,12 @@ pub(super) struct History {
     pub members: BTreeMap<String, String>,
     /// Every list of brokers that a server may still have, in provisioning.jwt or in its configuration.
     pub broker_lists: BTreeSet<Vec<String>>,
-    /// How often the brokers have begun with empty storage. It is part of the name of JetStream's directory, so
+    /// How often the brokers of the network `default` have begun with empty storage. It is part of the name of JetStream's directory, so
     /// raising it gives them a new one.
     pub storage_resets: u32,
+    /// By the name of a further network. The entry of a removed one stays, because its brokers' data does.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub networks: BTreeMap<String, NetworkHistory>,
     /// The fleet connection may receive the commands of admins and readers.
     pub serves_operators: bool,
     /// The key for the commands of each operator.
@@ -70,6 +73,13 @@ pub(super) struct History {
     /// cluster misses them for a day.
     #[serde(default)]
     pub removed_instances: BTreeSet<String>,
+}
+
+/// What the brokers of a further network don't share with those of `default`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct NetworkHistory {
+    pub system_password: SecretText,
+    pub storage_resets: u32,
 }
 
 /// A text that can be stored, and is wiped from memory when it is dropped.

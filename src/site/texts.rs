@@ -13,6 +13,7 @@ use super::comments::{BEFORE_0_6, CURRENT, Comments};
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow_style};
+use super::networks::{self, DEFAULT_NETWORK};
 use super::operators::RULES;
 use super::{Site, SiteError, callers, rotation};
 use crate::config::PROVISIONER_YAML;
@@ -70,9 +71,12 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
     }
 
     for operator in description.operators() {
-        add(&operator.folder, "client.conf", client_conf(site, &operator), PUBLIC_MODE);
+        for network in description.network_names() {
+            let [config, script] = networks::client_files(network);
+            add(&operator.folder, &config, client_conf(site, &operator, network), PUBLIC_MODE);
+            add(&operator.folder, &script, client_script(site, &operator, &config), PROGRAM_MODE);
+        }
         add(&operator.folder, "choria.conf", client_project(site, &operator), PUBLIC_MODE);
-        add(&operator.folder, "choria", client_script(site, &operator), PROGRAM_MODE);
         if history.serves_operators
             && let Some(key) = history.control_keys.get(&operator.name)
         {
@@ -91,7 +95,9 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
         let folder = description.broker_subdirectory(address);
         add(&folder, "broker.conf", broker_conf(site, address), SECRET_MODE);
         if description.certificates {
-            add(&folder, "image.public", shared.provisioning_jwt_key.clone(), PUBLIC_MODE);
+            if description.network_of(address) == DEFAULT_NETWORK {
+                add(&folder, "image.public", shared.provisioning_jwt_key.clone(), PUBLIC_MODE);
+            }
             folders_with_ca_pem.push(folder);
         }
     }
@@ -170,6 +176,8 @@ fn provisioner_yaml(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
+    text.extend(networks::fleet_lines(site));
+
     let rollback = if was_generated_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
     let deadline =
         if was_generated_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
@@ -244,15 +252,15 @@ fn credential_settings(site: &Site, folder: &str, stem: &str) -> Vec<String> {
     text
 }
 
-/// The settings with which a Choria client finds the brokers and logs in, as `name` if that is given.
-fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) -> Vec<String> {
+/// The settings with which a Choria client finds a network's brokers and logs in, as `name` if that is given.
+fn client_settings(site: &Site, network: &str, name: Option<&str>, folder: &str, stem: &str) -> Vec<String> {
     let mut text = Vec::new();
     if let Some(name) = name {
         text.push(format!("identity = {}", site.description.caller(name)));
     }
 
     text.extend([
-        format!("plugin.choria.middleware_hosts = {}", site.description.urls()),
+        format!("plugin.choria.middleware_hosts = {}", site.description.urls(network)),
         "plugin.choria.use_srv = false".to_owned(),
         format!("plugin.security.provider = {}", security_provider(site)),
     ]);
@@ -264,13 +272,14 @@ fn client_settings(site: &Site, name: Option<&str>, folder: &str, stem: &str) ->
 fn provisioner_cfg(site: &Site) -> String {
     // The instances of a cluster share this file, and are named after their machines.
     let name = if site.description.cluster { None } else { Some("quartermaster") };
-    join(client_settings(site, name, &site.description.provisioner_install_dir(&site.dir), "provisioner"))
+    let folder = site.description.provisioner_install_dir(&site.dir);
+    join(client_settings(site, DEFAULT_NETWORK, name, &folder, "provisioner"))
 }
 
-/// client.conf, the client configuration of an operator.
-fn client_conf(site: &Site, operator: &SiteOperator) -> String {
+/// The client configuration of an operator for one network.
+fn client_conf(site: &Site, operator: &SiteOperator, network: &str) -> String {
     let folder = site.dir.join(&operator.folder).display().to_string();
-    let mut text = client_settings(site, Some(&operator.name), &folder, operator.file_stem());
+    let mut text = client_settings(site, network, Some(&operator.name), &folder, operator.file_stem());
 
     if let Some(issuer) = site.shared.issuer {
         text.push("plugin.security.issuer.names = choria".to_owned());
@@ -290,7 +299,7 @@ fn client_project(site: &Site, operator: &SiteOperator) -> String {
     )
 }
 
-fn client_script(site: &Site, operator: &SiteOperator) -> String {
+fn client_script(site: &Site, operator: &SiteOperator, client_conf: &str) -> String {
     format!(
         r#"#!/bin/sh
 {comment}
@@ -321,8 +330,8 @@ for word in "$@"; do
   case $word in -T?*) collective=${{word#-T}} ;; --target=*) collective=${{word#*=}} ;; esac
   previous=$word
 done
-if [ -z "$collective" ] || grep -q '^ *collectives *=' client.conf; then
-  exec choria "$@" "$option" client.conf
+if [ -z "$collective" ] || grep -q '^ *collectives *=' {client_conf}; then
+  exec choria "$@" "$option" {client_conf}
 fi
 
 # Choria only addresses the collectives in its configuration, while the rules can create any.
@@ -330,7 +339,7 @@ config=$(mktemp -d)
 trap 'rm -r "$config"' EXIT
 trap 'exit 1' HUP INT TERM
 ln -s "$PWD/plugin.d" "$config"
-printf '\ncollectives = %s\n' "$collective" | cat client.conf - >"$config/client.conf"
+printf '\ncollectives = %s\n' "$collective" | cat {client_conf} - >"$config/client.conf"
 choria "$@" "$option" "$config/client.conf"
 "#,
         site.description.caller(&operator.name),
@@ -391,8 +400,10 @@ fn broker_conf(site: &Site, address: &ServerAddress) -> String {
     let Site { description, shared, dir, .. } = site;
     let is_local =
         description.hosts_of(address).iter().all(|host| host == "localhost" || host == "127.0.0.1");
+    let network = description.network_of(address);
+    let further_network = site.history.networks.get(network);
     let peers: Vec<_> =
-        description.brokers.iter().map(|peer| (peer.host().to_owned(), peer.port())).collect();
+        description.peers_of(address).iter().map(|peer| (peer.host().to_owned(), peer.port())).collect();
 
     let file = BrokerFile {
         name: &site.name_in_cluster(address),
@@ -401,10 +412,10 @@ fn broker_conf(site: &Site, address: &ServerAddress) -> String {
         peers: if peers.len() > 1 { &peers } else { &[] },
         folder: &description.broker_install_dir(dir, address),
         issuer: shared.issuer,
-        provisioning_password: &shared.password,
-        system_password: &shared.system_password,
+        provisioning_password: (network == DEFAULT_NETWORK).then_some(shared.password.as_str()),
+        system_password: further_network.map_or(&shared.system_password, |known| &known.system_password.0),
     };
-    file.text_with_store(&description.broker_store(dir, address, site.history.storage_resets))
+    file.text_with_store(&description.broker_store(dir, address, site.storage_resets(network)))
 }
 
 /// What an existing broker needs. `needs_key`: it doesn't know the key of provisioning.jwt yet.

@@ -38,10 +38,12 @@ impl Site {
         removed.extend(self.applied_description.instances.iter().cloned());
         removed.retain(|name| !self.description.instances.contains(name));
 
+        self.update_networks()?;
         self.update_brokers()?;
         self.update_operators()?;
         self.update_credentials()?;
         let merged = self.update_generated()?;
+        self.refuse_brokers_of_declared_networks()?;
 
         // A new service starts with the files that were just generated. An existing record stays as it is.
         if self.description.service {

@@ -5,6 +5,7 @@ use quartermaster_common::quote::quoted;
 
 use super::InitArgs;
 use crate::site::Site;
+use crate::site::networks::DEFAULT_NETWORK;
 use crate::site::report::{CREATE_SECRET, broker_commands, chain_with_and, peer_warning, srv_records};
 
 const PUPPET_WARNING: &str = "\
@@ -98,7 +99,7 @@ fn directory_lines(args: &InitArgs, site: &Site) -> Vec<String> {
 }
 
 fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
-    let mut warnings = Vec::from_iter(peer_warning(site));
+    let mut warnings = Vec::from_iter(peer_warning(site.description.own_brokers_in(DEFAULT_NETWORK)));
     warnings.extend(site.notes.iter().cloned());
 
     if args.srv_domain.is_some() {

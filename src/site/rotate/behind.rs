@@ -50,7 +50,7 @@ impl Behind {
 
 /// Judges a broker by its TLS handshake. `None` if it has reached the goal.
 ///
-/// `network` is set for a broker of `fleet.networks`, which has no files in the site directory. Its certificate may come
+/// `network` is set for a broker of `fleet.networks` that has no files in the site directory. Its certificate may come
 /// from an unrelated CA, so only one from the replaced CA counts against it.
 pub(super) fn broker(
     goal: &PhaseGoal,

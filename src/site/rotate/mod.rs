@@ -14,7 +14,7 @@
 mod behind;
 mod broker;
 mod outcome;
-mod reported;
+pub(super) mod reported;
 mod watch;
 
 use std::time::Duration;

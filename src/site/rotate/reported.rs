@@ -23,7 +23,7 @@ const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
 
 /// Why the list of keys is incomplete, or a reprovision request has failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum InstancesError {
+pub(in crate::site) enum InstancesError {
     #[error(transparent)]
     Connect(#[from] ConnectFault),
     #[error(transparent)]
@@ -43,7 +43,7 @@ pub(super) enum InstancesError {
 
 /// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
-pub(super) struct ReportedKeys {
+pub(in crate::site) struct ReportedKeys {
     pub instances: Vec<KeysReport>,
     /// The instances that run but have not reported their keys, each with the reason.
     pub failed: Vec<(String, String)>,
@@ -76,7 +76,10 @@ impl ReportedKeys {
         reported
     }
 
-    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), InstancesError> {
+    pub(in crate::site) async fn ask_instances(
+        &mut self,
+        instances: &Instances<'_>,
+    ) -> Result<(), InstancesError> {
         let replies = instances.ask("keys", RequestFields::new()).await?;
 
         for name in replies.silent {
@@ -117,7 +120,7 @@ impl ReportedKeys {
         Err(InstancesError::IncompleteList { instance: name })
     }
 
-    fn reprovisioning_instance(&self) -> Result<&KeysReport, InstancesError> {
+    pub(in crate::site) fn reprovisioning_instance(&self) -> Result<&KeysReport, InstancesError> {
         let found = self.instances.iter().find(|report| report.is_responsible);
         found.ok_or(InstancesError::NobodyResponsible)
     }

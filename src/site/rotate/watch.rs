@@ -90,17 +90,17 @@ impl PhaseWatch {
         Observation { behind, left_behind, reported }
     }
 
-    /// Checks the brokers of the site directory, and those of every further network that an instance monitors.
+    /// Checks the brokers of the site directory, and all others that an instance monitors.
     fn brokers_behind(&self, reported: &ReportedKeys) -> Vec<Behind> {
         let timeout = self.access.timeout;
-        let own = self.description.brokers.iter().filter_map(|broker| {
+        let own = self.description.all_brokers().filter_map(|broker| {
             let handshake = Handshake::perform(broker.host(), broker.port(), timeout);
             behind::broker(&self.goal, &format!("{}:{}", broker.host(), broker.port()), None, handshake)
         });
 
         let mut reported: BTreeMap<_, _> =
             reported.instances.iter().flat_map(|report| &report.network_brokers).collect();
-        for broker in &self.description.brokers {
+        for broker in self.description.all_brokers() {
             reported.remove(&format!("{}:{}", broker.host(), broker.port()));
         }
         let further_networks = reported.into_iter().filter_map(|(address, network)| {

@@ -1,6 +1,8 @@
-//! Tests `quartermaster site`. Only `running` starts brokers and servers.
+//! Tests `quartermaster site`. Only `running` and `regions` start brokers and servers.
 mod adopt;
 mod files;
+mod networks;
+mod regions;
 mod running;
 
 use base64::Engine as _;

@@ -297,7 +297,7 @@ impl NetworkDirectory<'_> {
             peers: &[],
             folder: &self.dir.to_string_lossy(),
             issuer: Some(issuer.verifying_key().to_bytes()),
-            provisioning_password: "provSecret",
+            provisioning_password: Some("provSecret"),
             system_password: "system",
         };
         self.write("broker.conf", &file.text(), 0o600)

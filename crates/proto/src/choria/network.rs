@@ -202,7 +202,7 @@ pub fn broker_token(
     sign_claims(&claims, issuer)
 }
 
-/// The configuration of a Choria broker with provisioning and JetStream.
+/// The configuration of a Choria broker with JetStream.
 pub struct BrokerFile<'a> {
     pub name: &'a str,
     pub port: u16,
@@ -214,7 +214,8 @@ pub struct BrokerFile<'a> {
     /// `broker.jwt`, otherwise `ca.pem` and `image.public`, which verifies provisioning.jwt.
     pub folder: &'a str,
     pub issuer: Option<[u8; 32]>,
-    pub provisioning_password: &'a str,
+    /// `None` for a broker that only has servers in service. It needs no `image.public`.
+    pub provisioning_password: Option<&'a str>,
     pub system_password: &'a str,
 }
 
@@ -248,7 +249,9 @@ impl BrokerFile<'_> {
 
         set("plugin.choria.network.system.user", &"system");
         set("plugin.choria.network.system.password", &self.system_password);
-        set("plugin.choria.network.provisioning.client_password", &self.provisioning_password);
+        if let Some(password) = &self.provisioning_password {
+            set("plugin.choria.network.provisioning.client_password", password);
+        }
 
         if !self.peers.is_empty() {
             let url = |(name, port): &(String, u16)| {
@@ -273,7 +276,9 @@ impl BrokerFile<'_> {
             set(&format!("plugin.security.issuer.{DEFAULT_OU}.public"), &hex::encode(issuer));
             files.extend([("seed_file", "broker.seed"), ("token_file", "broker.jwt")]);
         } else {
-            set("plugin.choria.network.provisioning.signer_cert", &format!("{folder}/image.public"));
+            if self.provisioning_password.is_some() {
+                set("plugin.choria.network.provisioning.signer_cert", &format!("{folder}/image.public"));
+            }
             files.push(("ca", "ca.pem"));
         }
 
