@@ -51,8 +51,8 @@ impl Connections {
         Some(self.vault_status().await?.version)
     }
 
-    /// The oldest version among the connected instances of `serve`, whether they lead or not; `None` if there is
-    /// no instance.
+    /// The oldest version among the connected instances of `serve`, whether they lead or not; `None` if none
+    /// tells its version.
     ///
     /// # Errors
     /// The broker does not respond.
@@ -61,10 +61,7 @@ impl Connections {
             return Ok(Some(ProgramVersion::UNSTATED));
         }
 
-        match oldest_stated_version(&self.state).await? {
-            None => Ok(self.sync_with_serve().await.then_some(ProgramVersion::UNSTATED)),
-            stated => Ok(stated),
-        }
+        Ok(oldest_stated_version(&self.state).await?)
     }
 }
 
