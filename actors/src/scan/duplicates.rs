@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::FleetScanner;
 use crate::discovery::SeenHost;
@@ -25,6 +25,9 @@ use crate::servers::running::{PingResult, RunningServers};
 const STOP_TRIES: u32 = 8;
 const STOP_CHECK_EVERY: Duration = Duration::from_secs(2);
 const FIRST_SCAN_POLL: Duration = Duration::from_millis(100);
+/// How long an attempt just after the start waits for the fleet connection, which may come up after the one that has
+/// found the machine.
+const FLEET_CONNECTION_WITHIN: Duration = Duration::from_secs(10);
 
 /// What a provisioning attempt does with its machine, after the check for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +57,19 @@ pub(crate) struct DuplicateCheck {
 
 impl DuplicateCheck {
     /// Decides what the attempt does. Only waits for the ping if the name may be that of a running server.
-    pub(crate) async fn action(mut self) -> DuplicateAction {
+    pub(crate) async fn action(self) -> DuplicateAction {
+        let (fleet_scan, host, is_early) = (Arc::clone(&self.fleet_scan), self.host.clone(), self.is_early);
+        let began = Instant::now();
+
+        let mut action = self.decide().await;
+        while action == DuplicateAction::Unknown && is_early && began.elapsed() < FLEET_CONNECTION_WITHIN {
+            sleep(FIRST_SCAN_POLL).await;
+            action = fleet_scan.check_duplicate(&host).decide().await;
+        }
+        action
+    }
+
+    async fn decide(mut self) -> DuplicateAction {
         let action = match self.policy {
             DuplicatePolicy::Allow => return DuplicateAction::Provision,
             DuplicatePolicy::Wait => DuplicateAction::Wait,

@@ -150,7 +150,8 @@ fn joined_site_needs_a_ca_for_its_networks() {
     let issuer = "--issuer second/offline/issuer.seed";
     folder.run(&format!("{INIT} --dir second && {INIT} {issuer} --broker-ca second/offline/ca.pem"));
     refuses(&folder, &format!("add network east --broker e1 {issuer}"), "use --ca");
-    folder.run(&format!("quartermaster site add network east --broker e1 {issuer} --ca second/offline/ca.pem"));
+    folder
+        .run(&format!("quartermaster site add network east --broker e1 {issuer} --ca second/offline/ca.pem"));
     folder.run(&format!("openssl verify -CAfile provisioner/ca.pem {EAST}/broker.pem"));
 }
 

@@ -143,3 +143,23 @@ fn overtaken_attempt_is_dropped() {
         assert_eq!(site.status(0).await["fleet"]["failed_total"], 0);
     });
 }
+
+#[test]
+fn first_attempt_waits_for_the_fleet_connection() {
+    simulate(async {
+        let mut site = Site::new(json!({})).with_journals();
+        site.servers("web", 1).await;
+        site.stage.set(Fault::OldAddressesClosed, true);
+
+        launch_with_old_address(&mut site);
+        until(SOON, "it finds the server", async || {
+            site.ask(0, "hosts", json!({})).await.to_string().contains(WEB1)
+        })
+        .await;
+        sleep(Duration::from_secs(4)).await;
+
+        site.stage.set(Fault::OldAddressesClosed, false);
+        site.counts(0, "serving", 1).await;
+        assert_eq!(site.status(0).await["fleet"]["failed_total"], 0);
+    });
+}

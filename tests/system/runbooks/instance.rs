@@ -95,8 +95,7 @@ pub async fn long_drain(scene: &mut Scene) {
 
     runbook.says("run `systemctl restart quartermaster`");
     scene.write("mood", "");
-    // The first attempt fails if it begins before the fleet connection is up, and a scene only retries after an hour.
-    scene.restart("retry: {first: 1s, cap: 2s}").await;
+    scene.restart("").await;
     scene.recovers(&machine, 1).await;
 }
 
