@@ -30,7 +30,9 @@ use utoipa::ToSchema;
 
 use super::operation::bad_input;
 use super::report::{RunStateView, run_state_view};
-use super::{ApiContext, ApiError, NewInvitation, RequestFields, SelectedHosts};
+use super::{
+    ApiContext, ApiError, NewInvitation, RequestFields, SelectedHosts, UnreadableRows, selector_texts,
+};
 
 /// Maximum length of the requester's name, in characters.
 pub(crate) const MAX_WHO: usize = 200;
@@ -119,6 +121,7 @@ pub(super) struct ChangeEffect {
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
     pub unsaved: bool,
+    pub unreadable_rows: Option<UnreadableRows>,
 }
 
 impl ChangeEffect {
@@ -175,6 +178,9 @@ pub(crate) struct ChangeReport {
     /// Result of `invite`. Missing for other changes, and if another instance generates the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invited: Option<NewInvitation>,
+    /// The hosts that a selector could not examine. Missing if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable_rows: Option<UnreadableRows>,
     /// Why the change may not last. Missing if it is stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -327,6 +333,7 @@ impl ApiContext {
             invited,
             warning,
             unsaved,
+            unreadable_rows,
         } = effect;
         ChangeReport {
             instance: self.instance.clone(),
@@ -342,6 +349,7 @@ impl ApiContext {
             invited,
             warning,
             unsaved,
+            unreadable_rows,
             changed,
             run_state: run_state_view(&self.control.state()),
             in_flight: self.scheduler.snapshot().counts.provisioning,
@@ -399,6 +407,7 @@ fn audit_detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option
         parts.push(format!("labels {labels}"));
     }
     parts.extend(flags(fields));
+    parts.extend(selector_texts(fields).map(|selector| format!("select {}", selector.escape_debug())));
     if let Some(limit) = fields.get("max_failures").and_then(Value::as_u64) {
         parts.push(format!("max failures {limit}"));
     }
@@ -475,7 +484,7 @@ pub struct AuditRecord {
     /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The key, labels, invitation and flags of the change, and the names that it has removed. Missing if it has none.
+    /// The key, labels, invitation, flags and selectors of the change, and the names that it has removed. Missing if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// Person or tool that requested the change.

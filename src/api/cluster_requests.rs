@@ -13,15 +13,15 @@ use std::sync::Arc;
 use futures::future::join_all;
 use quartermaster_actors::journal::ServerDetails;
 use quartermaster_actors::model::Counts;
-use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::scheduler::{FleetOverview, HostQuery, HostView};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::client::{InstanceReply, append_pages, first_page_request};
 use super::operation::{bad_input, encoded, parse_request};
 use super::{
-    ApiContext, ApiError, ChangeReport, HealthSummary, HostReport, HostsReport, InstanceReports, Operation,
-    OperationFuture, Peers, RequestFields, StatusReply, Via,
+    ADMIN_HOSTS, ApiContext, ApiError, ChangeReport, HealthSummary, HostReport, HostsReport, InstanceReports,
+    Operation, OperationFuture, Peers, RequestFields, StatusReply, UnreadableRows, Via,
 };
 
 /// One request of the web listener.
@@ -49,7 +49,7 @@ pub(crate) fn run_for_cluster(
         match operation.name {
             "status" => encoded(&request.status().await?),
             "overview" => encoded(&request.overview().await?),
-            "hosts" => encoded(&request.hosts().await?),
+            "hosts" | ADMIN_HOSTS => encoded(&request.hosts().await?),
             "host" => encoded(&request.host().await?),
             "retry" | "forget" | "accept" | "remove" => encoded(&request.change().await?),
             "reprovision" => encoded(&request.reprovision().await?),
@@ -114,23 +114,29 @@ impl ClusterRequest {
         let query: HostQuery = parse_request(self.fields.clone())?;
 
         let names = self.peers.names().await;
-        let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
+        let reports = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
+        let (pages, unreadable_rows): (Vec<_>, Vec<_>) =
+            reports.into_iter().flatten().map(|report| (report.page, report.unreadable_rows)).unzip();
 
-        own.page.join(pages.into_iter().flatten().collect(), &query);
+        own.page.join(pages, &query);
+        own.unreadable_rows =
+            UnreadableRows::join(unreadable_rows.into_iter().flatten().chain(own.unreadable_rows));
         own.removed = self.api.removed_among(&own.page.hosts);
         Ok(own)
     }
 
     /// The page of another instance, in as many messages as it takes.
-    async fn page_of(&self, name: String, query: &HostQuery) -> Option<HostPage> {
-        let ask = |fields| self.peers.ask(name.clone(), "hosts", fields, false);
+    async fn page_of(&self, name: String, query: &HostQuery) -> Option<HostsReport> {
+        // Looking up rows may take as long as a change.
+        let is_slow = self.operation.name == ADMIN_HOSTS;
+        let ask = |fields| self.peers.ask(name.clone(), self.operation.name, fields, is_slow);
         let mut reply = ask(first_page_request(&self.fields, query.page_size())).await?;
         if let Ok(body) = &mut reply.body
             && let Err(failure) = append_pages(body, &self.fields, query.page_size(), ask).await
         {
             reply = failure?;
         }
-        self.read(&reply).map(|HostsReport { page, .. }| page)
+        self.read(&reply)
     }
 
     /// The state from the instance that knows most about the server, with the history from all of them.

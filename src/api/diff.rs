@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
-use quartermaster_actors::model::{PreflightGroup, PreflightReason};
+use quartermaster_actors::model::{PreflightGroup, PreflightReason, SelectedServers};
 use quartermaster_actors::preflight::ConfirmedDestinations;
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
@@ -20,8 +20,11 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::operation::{Operation, bad_input};
-use super::{ApiContext, ApiError};
+use super::selectors::{Audience, parse_selectors};
+use super::{ApiContext, ApiError, UnreadableRows};
 
+/// The twin of `diff` that may select by column.
+pub(crate) const ADMIN_DIFF: &str = "admin_diff";
 /// The time that one request may spend on preflight checks.
 pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
 /// Preflight checks run in batches, and may query an external inventory or run the helper. If no batch ends within
@@ -49,11 +52,14 @@ const WITHOUT_DRY_RUNS: (PreflightReason, &str) = (
         has no effect",
 );
 
-pub(super) fn operations() -> [Operation; 2] {
+pub(super) fn operations() -> [Operation; 3] {
     let of_diff = "Show configuration drift, and where reprovisioning would fail";
+    let of_admin_diff = "Show configuration drift, also by columns of the inventory";
     let of_snapshots = "Return the encrypted facts of servers, for `diff --rules` and `helper test`";
     [
-        Operation::query("diff", of_diff, &["/diff"], diff),
+        Operation::query("diff", of_diff, &["/diff"], |api, request| diff(api, request, Audience::Readers)),
+        Operation::query(ADMIN_DIFF, of_admin_diff, &[], |api, request| diff(api, request, Audience::Admins))
+            .for_admins(),
         Operation { is_command: false, ..Operation::query("snapshots", of_snapshots, &[], snapshots) },
     ]
 }
@@ -64,6 +70,9 @@ pub(super) fn operations() -> [Operation; 2] {
 struct DiffRequest {
     /// Only these servers. `*` is a wildcard.
     names: Vec<String>,
+    /// Only servers that match these selectors: `network=NAME`, `label.NAME=VALUE` or, for admins, `row.COLUMN=VALUE`.
+    /// `!=` negates.
+    select: Vec<String>,
     /// Only servers whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
     after: Option<String>,
@@ -85,6 +94,9 @@ pub(crate) struct DiffPage {
     pub total: usize,
     /// Names and patterns that match no host that has been configured.
     pub missing: Vec<String>,
+    /// The hosts on all pages that a selector could not examine. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreadable_rows: Option<UnreadableRows>,
     /// What is wrong with the instance's files, such as changed rules that are not in use because of errors.
     pub warnings: Vec<String>,
     /// Changed files that the instance has not loaded. While there are any, no host is known to be up to date.
@@ -107,6 +119,8 @@ struct SnapshotsRequest {
     name: Option<String>,
     /// Only these servers. `*` is a wildcard.
     names: Vec<String>,
+    /// Only servers that match these selectors of networks and labels.
+    select: Vec<String>,
     /// Only servers whose name sorts after this one.
     #[schema(max_length = 255)]
     after: Option<String>,
@@ -182,6 +196,22 @@ impl Selection {
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
     }
 
+    /// Keeps the servers that match the field `select`, and returns those whose rows can't be read.
+    async fn narrow(
+        &mut self,
+        api: &ApiContext,
+        select: &[String],
+        audience: Audience,
+        is_later_page: bool,
+    ) -> Result<Option<UnreadableRows>, ApiError> {
+        let selectors = parse_selectors(select, audience)?;
+        let selected = api.select(&selectors, std::mem::take(&mut self.hosts), is_later_page).await?;
+
+        let unreadable_rows = UnreadableRows::of(&selected);
+        self.hosts = selected.hosts;
+        Ok(unreadable_rows)
+    }
+
     fn after<'a>(&'a self, name: Option<&'a str>) -> impl Iterator<Item = &'a Identity> {
         self.hosts.iter().skip_while(move |host| name.is_some_and(|name| host.as_str() <= name))
     }
@@ -201,13 +231,24 @@ impl From<BTreeSet<Identity>> for Selection {
     }
 }
 
+/// The configured servers that match these selectors, for a page of the web UI.
+pub(crate) async fn select_configured(
+    api: &ApiContext,
+    select: &[String],
+    is_admin: bool,
+) -> Result<SelectedServers, ApiError> {
+    let selectors = parse_selectors(select, if is_admin { Audience::Admins } else { Audience::Readers })?;
+    api.select(&selectors, api.tracker.forecaster.servers(), false).await
+}
+
 pub(super) fn json_size(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
-async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, ApiError> {
+async fn diff(api: Arc<ApiContext>, request: DiffRequest, audience: Audience) -> Result<DiffPage, ApiError> {
     let tracker = &api.tracker;
-    let selection = Selection::of_configured(&api, &request.names).await?;
+    let mut selection = Selection::of_configured(&api, &request.names).await?;
+    let unreadable_rows = selection.narrow(&api, &request.select, audience, request.after.is_some()).await?;
     let unapplied = api.unapplied().await;
     let since_ms = Some(quartermaster_common::clock::unix_ms() - 1);
     let rest = selection.after(request.after.as_deref());
@@ -249,6 +290,7 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
         missing: selection.missing,
+        unreadable_rows,
         warnings,
         unapplied,
         since_ms,
@@ -278,7 +320,8 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         return Ok(page);
     }
 
-    let selection = Selection::of_configured(&api, &request.names).await?;
+    let mut selection = Selection::of_configured(&api, &request.names).await?;
+    selection.narrow(&api, &request.select, Audience::Readers, false).await?;
     page.confirmed_destinations =
         request.after.is_none().then(|| api.tracker.forecaster.confirmed_destinations());
     let mut size = 0;

@@ -25,6 +25,7 @@ pub(crate) mod repeats;
 mod report;
 mod running;
 mod schema;
+mod selectors;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unapplied;
@@ -47,7 +48,7 @@ pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_fi
 pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub(crate) use self::client::{HOSTS_PER_MESSAGE, Peers};
 pub(crate) use self::cluster_requests::{joined_overview, run_for_cluster};
-pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
+pub(crate) use self::diff::{ADMIN_DIFF, DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage, select_configured};
 pub(crate) use self::forget::SelectedHosts;
 pub(crate) use self::health::{
     BrokerConnections, HealthProblem, HealthSummary, InstanceReports, ProblemKind, ProblemLevel, servers,
@@ -58,7 +59,9 @@ pub(crate) use self::operation::{
     Button, ButtonPlace, Operation, OperationFuture, RequestFields, read_fields,
 };
 pub use self::operations::OPERATIONS;
-pub(crate) use self::operations::{ConfigReply, HostReport, HostsReport, StatusReply, find_operation};
+pub(crate) use self::operations::{
+    ADMIN_HOSTS, ConfigReply, HostReport, HostsReport, StatusReply, find_operation,
+};
 pub(crate) use self::pause::SENT_MS;
 pub(crate) use self::removal::RemovedReport;
 pub(crate) use self::report::{ClusterView, StatusReport, claims_view, election_view};
@@ -66,6 +69,9 @@ use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::running::ProgressReport;
 pub(crate) use self::running::{KEEP_RUNNING, SINCE_MS};
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
+pub(crate) use self::selectors::{
+    SELECT, UnreadableRows, is_column_selector, selector_texts, selects_by_column, without_columns,
+};
 pub(crate) use self::unapplied::FilesInUse;
 
 /// The instance is not live if the supervisor's last heartbeat is older than this. Heartbeats come every few
@@ -207,6 +213,12 @@ pub enum ApiError {
     /// The server may have been configured and has not restarted yet, so it can't be dropped now.
     #[error("`{name}` is being configured and has not restarted yet: try again in a moment")]
     Committed { name: String },
+    /// A query that readers may send has a selector of a column.
+    #[error(
+        "only admins can select by a column of the inventory: use an admin's credentials, and on NATS the endpoint \
+         `admin_hosts` or `admin_diff`"
+    )]
+    ColumnsNeedAdmin,
     /// The current run state doesn't allow this.
     #[error("not possible while this instance is {state}")]
     NotNow {
@@ -235,6 +247,7 @@ impl ApiError {
             Self::BadInput { .. } => "bad_input",
             Self::UnknownHost { .. } => "unknown_host",
             Self::Committed { .. } => "committed",
+            Self::ColumnsNeedAdmin => "forbidden",
             Self::NotNow { .. } => "not_now",
             Self::Busy => "busy",
             Self::Unavailable(_) | Self::NotRunning(_) => "unavailable",
@@ -245,6 +258,7 @@ impl ApiError {
     pub const fn status(&self) -> u16 {
         match self {
             Self::BadInput { .. } => 400,
+            Self::ColumnsNeedAdmin => 403,
             Self::UnknownHost { .. } => 404,
             Self::Committed { .. } | Self::NotNow { .. } => 409,
             Self::Busy => 429,

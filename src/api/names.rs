@@ -19,7 +19,7 @@ use super::operations::MAX_NAMES;
 use super::{ApiContext, ApiError, Operation, RequestFields};
 
 /// In these operations, names are patterns, which ignore case anyway and may be for servers that don't exist yet.
-const WITH_PATTERNS: [&str; 3] = ["hosts", "invite", "removed"];
+const WITH_PATTERNS: [&str; 4] = ["hosts", super::ADMIN_HOSTS, "invite", "removed"];
 /// The field of `forget` that makes its name exact.
 pub(crate) const MATCH_CASE: &str = "match_case";
 /// An instance reports at most this many other spellings of a name, because any machine can add one.

@@ -52,8 +52,10 @@ pub struct Operation {
     pub is_endpoint: bool,
     /// Whether the operation is a command of `quartermaster`.
     pub is_command: bool,
-    /// Exactly one of these options must be on the command line. They are fields of the request, except for
-    /// `instance` and the `all` of `drain`.
+    /// Whether only admins may send this query, because its response may contain secrets.
+    pub is_admin_query: bool,
+    /// Exactly one of these options must be on the command line, or at most one together with `--select`. They are
+    /// fields of the request, except for `instance` and the `all` of `drain`.
     pub one_of: &'static [&'static str],
     /// HTTP routes below `/api/v1`, with fields of the request in braces. Queries use GET, changes POST.
     pub routes: &'static [&'static str],
@@ -163,6 +165,12 @@ impl Operation {
         Self::new(name, about, EndpointKind::Query, routes, TypeSchema::of::<Q>(), response, Box::new(run))
     }
 
+    /// Turns a query into one that only admins may send. It is an endpoint only: commands and HTTP routes use it in
+    /// place of the query for readers.
+    pub(super) fn for_admins(self) -> Self {
+        Self { is_admin_query: true, is_command: false, ..self }
+    }
+
     /// Creates an operation that changes something. Its request also has the fields of [`Reason`], and its response
     /// is a [`ChangeReport`].
     pub(super) fn change<Q, E, F>(
@@ -177,13 +185,35 @@ impl Operation {
         E: Into<ChangeEffect>,
         F: Future<Output = Result<E, ApiError>> + Send + 'static,
     {
+        Self::prepared_change(name, about, routes, button, |_, request: Q| ready(Ok(request)), run)
+    }
+
+    /// Like [`Self::change`], with a first step that changes nothing and may be slow. Other changes, such as a pause,
+    /// don't have to wait for that step.
+    pub(super) fn prepared_change<Q, P, E, Preparing, Changing>(
+        name: &'static str,
+        about: &'static str,
+        routes: &'static [&'static str],
+        button: Option<Button>,
+        prepare: impl Fn(Arc<ApiContext>, Q) -> Preparing + Copy + Send + Sync + 'static,
+        run: impl Fn(Arc<ApiContext>, P, Reason) -> Changing + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        Q: DeserializeOwned + ToSchema + Send + 'static,
+        P: Send + 'static,
+        E: Into<ChangeEffect>,
+        Preparing: Future<Output = Result<P, ApiError>> + Send + 'static,
+        Changing: Future<Output = Result<E, ApiError>> + Send + 'static,
+    {
         let run = move |api: Arc<ApiContext>, mut fields: RequestFields, via| -> OperationFuture {
             Box::pin(async move {
                 let reason = Reason::take_from(&mut fields, via)?;
                 let request = parse_request(fields.clone())?;
+                let prepared = prepare(Arc::clone(&api), request).await;
 
-                // This future only starts when `run_change` holds the lock.
-                let changing = run(Arc::clone(&api), request, reason.clone());
+                // This future only starts when `run_change` holds the lock. A failure of the first step is audited too.
+                let (context, requester) = (Arc::clone(&api), reason.clone());
+                let changing = async move { run(context, prepared?, requester).await };
                 let report = api.run_change(name, &fields, reason, via, changing).await?;
                 encoded(&report)
             })
@@ -211,6 +241,7 @@ impl Operation {
             kind,
             is_endpoint: true,
             is_command: true,
+            is_admin_query: false,
             one_of: &[],
             routes,
             button: None,

@@ -26,14 +26,17 @@ use super::forget::forget;
 use super::operation::{Button, ButtonPlace, Operation, bad_input};
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
-use super::running::{progress, reject, reprovision};
-use super::{ApiContext, ApiError, HealthSummary, StatusReport};
+use super::running::{apply_selectors, progress, reject, reprovision};
+use super::selectors::{Audience, parse_selectors};
+use super::{ApiContext, ApiError, HealthSummary, StatusReport, UnreadableRows};
 
 /// How long `status` waits for the scheduler, which may be busy.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// The scheduler compares each name or pattern with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
 pub(super) const MAX_NAMES: usize = 100;
+/// The twin of `hosts` that may select by column.
+pub(crate) const ADMIN_HOSTS: &str = "admin_hosts";
 
 // A row has the operation's name, its description, its HTTP routes and its function. Unless `is_command` or
 // `is_endpoint` is turned off, it is also on the command line and on NATS.
@@ -59,7 +62,13 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
                 overview,
             )
         },
-        Operation::query("hosts", "List servers, ordered by name", &["/hosts"], hosts),
+        Operation::query("hosts", "List servers, ordered by name", &["/hosts"], |api, query| {
+            hosts(api, query, Audience::Readers)
+        }),
+        Operation::query(ADMIN_HOSTS, "List servers, also by columns of the inventory", &[], |api, query| {
+            hosts(api, query, Audience::Admins)
+        })
+        .for_admins(),
         Operation::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
         Operation::query("config", "Show the active configuration, without secrets", &[], config),
         Operation::change(
@@ -121,7 +130,7 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         },
         Operation {
             one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
-            ..Operation::change(
+            ..Operation::prepared_change(
                 "reprovision",
                 "Provision running servers again, within the failure limit",
                 &["/reprovision"],
@@ -131,6 +140,7 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
                     class: "primary",
                     needs_reason: false,
                 }),
+                apply_selectors,
                 reprovision,
             )
         },
@@ -255,6 +265,9 @@ pub(crate) struct HostsReport {
     /// select. Missing if `names` has only patterns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spellings: Option<Vec<String>>,
+    /// The hosts on all pages that a selector could not examine. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreadable_rows: Option<UnreadableRows>,
     /// True if rules produce the configuration. The cause and the step `helper` then refer to the rules.
     #[serde(default)]
     pub has_rules: bool,
@@ -391,7 +404,12 @@ async fn config(api: Arc<ApiContext>, _: NoFields) -> Result<ConfigReply, ApiErr
     Ok(ConfigReply { instance: api.instance.clone(), config: api.config.clone() })
 }
 
-async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport, ApiError> {
+async fn hosts(
+    api: Arc<ApiContext>,
+    mut query: HostQuery,
+    audience: Audience,
+) -> Result<HostsReport, ApiError> {
+    let selectors = parse_selectors(&query.select, audience)?;
     check_names(&query.names)?;
     check_cause(query.cause.as_deref(), &CONDITION_REASONS)?;
 
@@ -403,7 +421,18 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
     }
 
     let spellings = api.spellings(&query.names).await?;
-    let mut page = api.scheduler.hosts(with_conditions(&api, query)).await?;
+    let mut query = with_conditions(&api, query);
+    let mut unreadable_rows = None;
+    if !selectors.is_empty() {
+        // The selectors come last, so that the inventory is only asked about servers that pass the other filters.
+        let candidates =
+            api.scheduler.matching_names(HostQuery { select: Vec::new(), ..query.clone() }).await?;
+        let selected = api.select(&selectors, candidates, query.after.is_some()).await?;
+        unreadable_rows = UnreadableRows::of(&selected);
+        query.selected_servers = Arc::new(selected.hosts);
+    }
+
+    let mut page = api.scheduler.hosts(query).await?;
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
@@ -414,6 +443,7 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
         page,
         removed,
         spellings,
+        unreadable_rows,
         has_rules: api.tracker.has_rules(),
     })
 }

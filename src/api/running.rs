@@ -4,11 +4,13 @@
 //! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal loop
 //! reprovisions them later. Preflight checks run first, to find the servers that would fail and those that are
 //! outdated. In a cluster, only one instance accepts the request.
+//!
+//! Selectors are evaluated once, before anything is stored, and only ever remove servers from the request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::model::{FailureReason, PreflightOutcome, SelectedServers};
 use quartermaster_actors::renewal::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
 use quartermaster_actors::servers::SharedStoreError;
 use quartermaster_common::threads::spawn;
@@ -20,7 +22,8 @@ use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
 use super::operation::bad_input;
 use super::operations::{HostName, expiry_time, identity};
-use super::{ApiContext, ApiError, servers};
+use super::selectors::{Audience, parse_selectors};
+use super::{ApiContext, ApiError, UnreadableRows, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
@@ -35,12 +38,15 @@ const MAX_RESULT_AGE_MS: i64 = 60_000;
 /// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
 const EXTRA_AGE_PER_SERVER_MS: i64 = 125;
 
-/// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
+/// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`. `select` narrows each but
+/// `cancel`, and alone it narrows `all`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ReprovisionRequest {
     /// Names of the servers. `*` is a wildcard.
     names: Vec<String>,
+    /// Only servers that match these selectors: `network=NAME`, `label.NAME=VALUE` or `row.COLUMN=VALUE`. `!=` negates.
+    select: Vec<String>,
     /// With `names`: don't let the rules or the helper shut these servers down, which an exact name otherwise allows.
     keep_running: bool,
     /// All servers with configuration drift, as shown by `diff`, and those for which the rules produce no
@@ -67,26 +73,87 @@ pub(super) struct ReprovisionRequest {
     cancel: bool,
 }
 
-pub(super) async fn reprovision(
-    api: Arc<ApiContext>,
-    request: ReprovisionRequest,
-    _: Reason,
-) -> Result<ChangeEffect, ApiError> {
-    let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, max_failures, .. } =
-        request;
-    let choices =
-        [!request.names.is_empty(), outdated, all, request.expires_within.is_some(), expiry_unknown, cancel];
-    if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
-        return bad_input(
-            "/names",
-            "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
-             `expiry_unknown` and `cancel`",
-        );
+impl ReprovisionRequest {
+    /// Every instance rejects an invalid request, even if another instance would carry it out.
+    fn check(&self) -> Result<(), ApiError> {
+        let Self { outdated, all, expiry_unknown, cancel, max_failures, .. } = *self;
+        let choices =
+            [!self.names.is_empty(), outdated, all, self.expires_within.is_some(), expiry_unknown, cancel];
+        let chosen = choices.into_iter().filter(|is_chosen| *is_chosen).count();
+        if chosen > 1 || (chosen == 0 && self.select.is_empty()) {
+            return bad_input(
+                "/names",
+                "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
+                 `expiry_unknown` and `cancel`, or only `select`",
+            );
+        }
+        if cancel && !self.select.is_empty() {
+            return bad_input("/select", "`cancel` applies to all queued requests, and takes no selectors");
+        }
+        if max_failures.is_some_and(|limit| !(1..=MAX_FAILURE_LIMIT).contains(&limit)) {
+            return bad_input("/max_failures", "the failure limit must be a number from 1 to 1000000");
+        }
+
+        Selection::among(&BTreeSet::new(), &self.names)?;
+        self.expires_within.as_deref().map(expiry_time).transpose().map(drop)
     }
 
-    if max_failures.is_some_and(|limit| !(1..=MAX_FAILURE_LIMIT).contains(&limit)) {
-        return bad_input("/max_failures", "the failure limit must be a number from 1 to 1000000");
+    /// The names that are no patterns.
+    fn exact_names(&self) -> Result<Vec<Identity>, ApiError> {
+        self.names.iter().filter(|name| !name.contains('*')).map(|name| identity(name)).collect()
     }
+
+    /// The servers with a record that the request can be about, without regard to `outdated`, exact names and
+    /// selectors.
+    fn candidates(&self, api: &ApiContext) -> Result<Selection, ApiError> {
+        let tracker = &api.tracker;
+        match self {
+            Self { expiry_unknown: true, .. } => Ok(tracker.with_unknown_expiry().into()),
+            Self { expires_within: Some(time), .. } => Ok(tracker.expiring(expiry_time(time)?).into()),
+            Self { names, .. } if names.is_empty() => Ok(tracker.forecaster.servers().into()),
+            Self { names, .. } => {
+                let patterns: Vec<_> = names.iter().filter(|name| name.contains('*')).cloned().collect();
+                Selection::among(&tracker.forecaster.servers(), &patterns)
+            }
+        }
+    }
+}
+
+/// A valid request, and the result of its selectors if it has any.
+pub(super) struct SelectedRequest {
+    request: ReprovisionRequest,
+    selected: Option<SelectedServers>,
+}
+
+/// The first step of `reprovision`, which may have to wait for the inventory.
+pub(super) async fn apply_selectors(
+    api: Arc<ApiContext>,
+    request: ReprovisionRequest,
+) -> Result<SelectedRequest, ApiError> {
+    request.check()?;
+    let selectors = parse_selectors(&request.select, Audience::Admins)?;
+    if selectors.is_empty() {
+        return Ok(SelectedRequest { request, selected: None });
+    }
+
+    // Only one instance of a cluster reprovisions servers.
+    if !api.tracker.store.is_responsible() {
+        return Ok(SelectedRequest { request, selected: Some(SelectedServers::default()) });
+    }
+
+    api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
+    let mut candidates = request.candidates(&api)?.hosts;
+    candidates.extend(api.tracker.with_recorded_names(&request.exact_names()?));
+    let selected = api.select(&selectors, candidates, false).await?;
+    Ok(SelectedRequest { request, selected: Some(selected) })
+}
+
+pub(super) async fn reprovision(
+    api: Arc<ApiContext>,
+    SelectedRequest { request, selected }: SelectedRequest,
+    _: Reason,
+) -> Result<ChangeEffect, ApiError> {
+    let ReprovisionRequest { outdated, expiry_unknown, cancel, dry_run, force, max_failures, .. } = request;
 
     let tracker = &api.tracker;
     if cancel {
@@ -96,12 +163,6 @@ pub(super) async fn reprovision(
         return Ok(
             ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
         );
-    }
-
-    // Every instance rejects an invalid request, even if another instance would carry it out.
-    Selection::among(&BTreeSet::new(), &request.names)?;
-    if let Some(time) = &request.expires_within {
-        expiry_time(time)?;
     }
 
     // Any instance of a cluster may provision a server that comes back.
@@ -119,35 +180,44 @@ pub(super) async fn reprovision(
     // Servers that we have not provisioned are only known after a fleet scan.
     let lacks_fleet_scan = expiry_unknown && !tracker.forecaster.summary().has_fleet_scan;
 
-    let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
-    let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
-    let Selection { hosts, missing } = select(&api, request).await?;
+    let Selection { hosts: mut scope, missing } = find_servers(&api, &request).await?;
+    if let Some(selected) = &selected {
+        scope.retain(|host| selected.hosts.contains(host));
+    }
+    let hosts = if outdated { select_outdated(&api, &scope, request.since_ms).await? } else { scope.clone() };
+
+    let exact_names = if request.keep_running { Vec::new() } else { request.exact_names()? };
     let named = tracker.with_recorded_names(&exact_names);
     // Selecting the outdated servers has already run the preflight check for all of them.
     let without_preflight =
         if outdated { 0 } else { tracker.forecaster.catch_up(&hosts, PREFLIGHT_BUDGET).await };
-    let unknown = if outdated { count_unknown(&api, hosts.len())? } else { 0 };
+    let narrowed = selected.is_some().then_some(&scope);
+    let unknown = if outdated { count_unknown(&api, narrowed, hosts.len())? } else { 0 };
 
     let options = ReprovisionOptions { dry_run, named, is_forced: force, max_failures };
     let mut receipt = tracker.renewal.request_reprovision(&hosts, options).await;
     receipt.missing = missing;
     if outdated {
-        leave_out_uncompared(&api, &mut receipt);
+        leave_out_uncompared(&api, &scope, &mut receipt);
     }
 
-    let warning = reprovision_warning(&receipt, unknown, without_preflight, lacks_fleet_scan);
+    let warning = reprovision_warning(&receipt, unknown, without_preflight, lacks_fleet_scan).or_else(|| {
+        narrowed.is_some_and(BTreeSet::is_empty).then(|| "no server matches the selectors".to_owned())
+    });
+    let unreadable_rows = selected.as_ref().and_then(UnreadableRows::of);
     // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
     // stored too.
     let changed = receipt.plan.hosts + receipt.held > 0 && !dry_run;
-    let effect = ChangeEffect { warning, reprovision: Some(receipt), ..changed.into() };
+    let effect = ChangeEffect { warning, reprovision: Some(receipt), unreadable_rows, ..changed.into() };
     Ok(effect.unsaved_if(changed && api.would_lose_records().await))
 }
 
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
 /// they are not reprovisioned, but neither are they known to be up to date.
-fn leave_out_uncompared(api: &ApiContext, receipt: &mut ReprovisionReceipt) {
+fn leave_out_uncompared(api: &ApiContext, scope: &BTreeSet<Identity>, receipt: &mut ReprovisionReceipt) {
     for (reason, why) in super::diff::REASONS_WITHOUT_COMPARISON {
-        let hosts = api.tracker.forecaster.with_reason(reason);
+        let mut hosts = api.tracker.forecaster.with_reason(reason);
+        hosts.retain(|host| scope.contains(host));
         if hosts.is_empty() {
             continue;
         }
@@ -161,22 +231,25 @@ fn leave_out_uncompared(api: &ApiContext, receipt: &mut ReprovisionReceipt) {
     }
 }
 
-/// The servers that `diff` has found to be out of date, and those for which the rules give no configuration.
-async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTreeSet<Identity>, ApiError> {
+/// Those of these servers that `diff` has found to be out of date, or for which the rules give no configuration.
+async fn select_outdated(
+    api: &ApiContext,
+    servers: &BTreeSet<Identity>,
+    since_ms: Option<i64>,
+) -> Result<BTreeSet<Identity>, ApiError> {
     super::diff::require_applied(api).await?;
 
     let tracker = &api.tracker;
-    let servers = tracker.forecaster.servers();
     let max_age_ms =
         MAX_RESULT_AGE_MS + EXTRA_AGE_PER_SERVER_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
-    let left = api.tracker.refresh_preflight_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
+    let left = api.tracker.refresh_preflight_since(servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {
         return Err(preflight_unfinished_error(left));
     }
 
-    Ok(&tracker.forecaster.outdated() | &tracker.forecaster.uncompared())
+    Ok(servers & &(&tracker.forecaster.outdated() | &tracker.forecaster.uncompared()))
 }
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
@@ -215,49 +288,48 @@ fn reprovision_warning(
 }
 
 /// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
-/// reprovisioning none would suggest that all are up to date.
-fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
-    let summary = api.tracker.forecaster.summary();
-    if summary.unknown > 0 && summary.same + selected == 0 {
+/// reprovisioning none would suggest that all are up to date. With selectors, only the servers in `narrowed` count.
+fn count_unknown(
+    api: &ApiContext,
+    narrowed: Option<&BTreeSet<Identity>>,
+    outdated: usize,
+) -> Result<usize, ApiError> {
+    let forecaster = &api.tracker.forecaster;
+    let (unknown, same) = if let Some(hosts) = narrowed {
+        let results: Vec<_> = hosts.iter().filter_map(|host| Some(forecaster.of(host)?.result)).collect();
+        let count = |wanted| results.iter().filter(|result| **result == wanted).count();
+        (count(PreflightOutcome::Unknown), count(PreflightOutcome::Same))
+    } else {
+        let summary = forecaster.summary();
+        (summary.unknown, summary.same)
+    };
+
+    if unknown > 0 && same + outdated == 0 {
         let state = "unable to determine which servers are outdated, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
         return Err(ApiError::not_now(state));
     }
-    Ok(summary.unknown)
+    Ok(unknown)
 }
 
 fn failover_warning(why: &SharedStoreError) -> String {
     format!("this request may be lost in a failover: {why}")
 }
 
-async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selection, ApiError> {
-    let tracker = &api.tracker;
-    match request {
-        ReprovisionRequest { outdated: true, since_ms, .. } => {
-            Ok(select_outdated(api, since_ms).await?.into())
-        }
-        ReprovisionRequest { all: true, .. } => Ok(tracker.forecaster.servers().into()),
-        ReprovisionRequest { expiry_unknown: true, .. } => Ok(tracker.with_unknown_expiry().into()),
-        ReprovisionRequest { expires_within: Some(time), .. } => {
-            Ok(api.tracker.expiring(expiry_time(&time)?).into())
-        }
-        ReprovisionRequest { names, .. } => {
-            let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
-            let mut selection = Selection::among(&tracker.forecaster.servers(), &patterns)?;
+/// The servers that the request is about, without regard to `outdated` and selectors.
+async fn find_servers(api: &ApiContext, request: &ReprovisionRequest) -> Result<Selection, ApiError> {
+    let mut selection = request.candidates(api)?;
 
-            // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
-            // pinged.
-            let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
-            for (name, recorded) in names.iter().zip(tracker.renewal.recorded_names(&names).await) {
-                if let Some(host) = recorded {
-                    selection.hosts.insert(host);
-                } else {
-                    selection.missing.push(name.to_string());
-                }
-            }
-            Ok(selection)
+    // Unlike a pattern, an exact name can select a server that has no record yet, because the name is pinged.
+    let names = request.exact_names()?;
+    for (name, recorded) in names.iter().zip(api.tracker.renewal.recorded_names(&names).await) {
+        if let Some(host) = recorded {
+            selection.hosts.insert(host);
+        } else {
+            selection.missing.push(name.to_string());
         }
     }
+    Ok(selection)
 }
 
 #[derive(Debug, Deserialize, ToSchema)]

@@ -184,6 +184,8 @@ impl RequestField {
         match (&self.kind, text.parse::<u64>()) {
             (FieldKind::Number { .. }, Ok(number)) => number.into(),
             (FieldKind::Flag, _) if text == "true" => true.into(),
+            // A selector may contain spaces.
+            (FieldKind::List, _) if self.name == super::SELECT => vec![text].into(),
             (FieldKind::List, _) => text.split_whitespace().collect(),
             _ => text.into(),
         }

@@ -342,6 +342,11 @@ impl ControlClient {
         client_of(&self.link)
     }
 
+    /// Completes when the broker refuses this subject, at any time after this call.
+    pub(crate) fn refusal_of(&self, subject: String) -> impl Future<Output = ()> + use<> {
+        self.link.refusal_of(vec![subject])
+    }
+
     pub(crate) async fn close(self) {
         self.supervisor.stop(STOP_AT_ONCE_WITHIN).await;
     }

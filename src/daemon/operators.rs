@@ -4,7 +4,7 @@
 //! So the instance decides: each operator shares a key with it, which encrypts and authenticates requests and replies.
 //! A message only opens with the same key and the same *context*, a text that binds a request to its operation and
 //! addressee, and a reply to its request. Readers may only send queries; admins may also send commands, which change
-//! something.
+//! something, and the queries whose responses may contain secrets.
 //!
 //! The file of operators is read for each request, so a removed operator is refused at once. The ID of a request is
 //! remembered for longer than its timestamp is accepted, which stops replays. The IDs are lost at a restart, so
@@ -235,7 +235,8 @@ impl OperatorGate {
         }
 
         // The previous process may have carried out a command from before the start.
-        let is_command = find_operation(request.endpoint)?.kind == EndpointKind::Command;
+        let operation = find_operation(request.endpoint)?;
+        let is_command = operation.kind == EndpointKind::Command;
         let is_stale = now_ms().abs_diff(time) > MAX_CLOCK_SKEW_MS || (is_command && time < self.started_ms);
 
         let reply = if is_stale {
@@ -251,6 +252,8 @@ impl OperatorGate {
             );
             self.responder.note_refusal(operation, &fields, &name).await;
             self.refusal(&format!("{name} has read-only access: ask an admin to run `{operation}`"))
+        } else if operation.is_admin_query && operator.role == OperatorRole::Reader {
+            self.refusal(&format!("{name} has read-only access"))
         } else {
             // The audit log gets the authenticated name, whatever the request says.
             if is_command {

@@ -10,7 +10,10 @@ use serde_json::{Map, Value, json};
 use super::WebApp;
 use super::access::Denied;
 use super::routes::{ErrorView, denied, error, json, uncached};
-use crate::api::{ApiError, OPERATIONS, Operation, RequestFields, TypeSchema, read_fields};
+use crate::api::{
+    ADMIN_DIFF, ADMIN_HOSTS, ApiError, OPERATIONS, Operation, RequestFields, SELECT, TypeSchema,
+    find_operation, read_fields, selects_by_column,
+};
 
 const API_PREFIX: &str = "/api/v1";
 
@@ -55,7 +58,13 @@ async fn handle(
     }
 
     let response = match fields(operation, &request, &body) {
-        Ok(fields) => (app.state.run)(operation, fields).await,
+        Ok(fields) => {
+            let twin = match twin_for_admins(operation, &fields) {
+                Some(twin) if app.access.require_api_admin(&request).await.is_ok() => Some(twin),
+                _ => None,
+            };
+            (app.state.run)(twin.unwrap_or(operation), fields).await
+        }
         Err(fault) => Err(fault),
     };
     match response {
@@ -63,6 +72,16 @@ async fn handle(
         Err(fault) => {
             error(StatusCode::from(&fault), fault.code(), &quartermaster_common::text::chain(&fault))
         }
+    }
+}
+
+/// The query that answers this request if it has the admin token.
+fn twin_for_admins(operation: &Operation, fields: &RequestFields) -> Option<&'static Operation> {
+    match operation.name {
+        // Other instances are asked too, and those of earlier releases only know `hosts`.
+        "hosts" if selects_by_column(fields) => find_operation(ADMIN_HOSTS),
+        "diff" => find_operation(ADMIN_DIFF),
+        _ => None,
     }
 }
 
@@ -83,9 +102,11 @@ fn fields(operation: &Operation, request: &HttpRequest, body: &[u8]) -> Result<R
         let value = match operation.field(&name) {
             Some(field) => field.value(&text),
             // The operation refuses an unknown field, with a better message than we have here.
-            None => Value::from(text),
+            None => Value::from(text.as_str()),
         };
-        if fields.insert(name, value).is_some() {
+        if let (SELECT, Some(Value::Array(selectors))) = (name.as_str(), fields.get_mut(SELECT)) {
+            selectors.push(text.into());
+        } else if fields.insert(name, value).is_some() {
             return Err(invalid("a field is given more than once"));
         }
     }
@@ -219,6 +240,8 @@ fn responses(operation: &Operation) -> Map<String, Value> {
     let mut errors = ERRORS.to_vec();
     if operation.kind == EndpointKind::Command {
         errors.extend(CHANGE_ERRORS);
+    } else if operation.field(SELECT).is_some() {
+        errors.push(("403", "Selecting by column needs the admin token"));
     }
 
     let error_schema = json!({"$ref": "#/components/schemas/Error"});

@@ -22,6 +22,7 @@ use super::live::{FleetParameters, LiveView};
 use super::pages::{self, ManualPage, PageKind, Shell, parts};
 use super::reprovision::{Reprovision, accepted};
 use super::routes::{html, uncached};
+use super::selectors::OutdatedParameters;
 use super::sessions::LoginSession;
 use crate::api::{ApiError, ButtonPlace, ChangeReport, NewInvitation, Operation, find_operation};
 
@@ -89,7 +90,7 @@ pub(super) async fn hosts(
         }
     };
 
-    match list.parts(&app.state).await {
+    match list.parts(&app.state, visit.visitor.admin().is_some()).await {
         Ok(own_parts) => {
             let overview = app.page_data().await.overview;
             let content = pages::hosts(&list, &overview, &own_parts, &visit.visitor);
@@ -141,17 +142,29 @@ fn done_message(operation: &Operation) -> Option<&'static str> {
 
 /// `/outdated`: what running servers would get if they were reprovisioned. It shows the latest preflight checks, and
 /// starts none.
-pub(super) async fn outdated(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
+pub(super) async fn outdated(
+    app: web::Data<WebApp>,
+    request: HttpRequest,
+    parameters: Option<web::Query<OutdatedParameters>>,
+) -> HttpResponse {
     let visit = match app.access.require_reader(&request).await {
         Ok(visitor) => Visit { app: &app, visitor },
         Err(denied) => return refusal_page(&denied),
     };
 
-    match LiveView::Outdated.parts(&app, false).await {
+    let select = parameters.map(|parameters| parameters.into_inner().select).ok_or(InvalidParameter::Syntax);
+    let (selectors, select) = match select.and_then(|select| Ok((select.selectors()?, select))) {
+        Ok(parsed) => parsed,
+        Err(what) => {
+            return visit.message(StatusCode::BAD_REQUEST, "Invalid request", &what.to_string()).await;
+        }
+    };
+
+    let is_admin = visit.visitor.admin().is_some();
+    match LiveView::Outdated(selectors).parts(&app, is_admin).await {
         Ok(own_parts) => {
-            visit
-                .page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &pages::outdated(&own_parts))
-                .await
+            let content = pages::outdated(&own_parts, &select.field(is_admin));
+            visit.page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &content).await
         }
         Err(error) => visit.error(&error).await,
     }

@@ -8,11 +8,13 @@ use std::cmp::Ordering;
 use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_actors::scheduler::{HostQuery, HostView};
 use quartermaster_common::page::in_url;
+use quartermaster_common::shell::SplitError;
 use serde::Deserialize;
 
 use super::WebState;
 use super::pages::{Part, hosts_parts};
-use crate::api::{ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
+use super::selectors::SelectorInput;
+use crate::api::{ADMIN_HOSTS, ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Column {
@@ -127,6 +129,7 @@ impl Order {
 pub(super) struct HostsParameters {
     /// A part of the name, or names and patterns.
     q: String,
+    select: SelectorInput,
     state: String,
     cause: String,
     expires: String,
@@ -139,7 +142,7 @@ pub(super) struct HostsParameters {
 
 impl HostsParameters {
     pub(super) fn list(self) -> Result<HostList, InvalidParameter> {
-        let Self { q, state, cause, expires, sort, after, skip } = self;
+        let Self { q, select, state, cause, expires, sort, after, skip } = self;
         let state = match non_empty(&state) {
             Some(name) => Some(HostState::from_name(&name).ok_or(InvalidParameter::State(name))?),
             None => None,
@@ -150,6 +153,7 @@ impl HostsParameters {
         };
 
         let mut query = HostQuery {
+            select: select.selectors()?,
             state,
             cause: non_empty(&cause),
             expires_within: non_empty(&expires),
@@ -164,9 +168,9 @@ impl HostsParameters {
 
         if order == Order::default() {
             query.after = non_empty(&after);
-            return Ok(HostList { query, order, skip: 0 });
+            return Ok(HostList { query, select, order, skip: 0 });
         }
-        Ok(HostList { query, order, skip })
+        Ok(HostList { query, select, order, skip })
     }
 }
 
@@ -180,6 +184,8 @@ pub(super) enum InvalidParameter {
         "`sort` must be server, state, for, what, expires or seen, with a leading `-` for descending order"
     )]
     Sort,
+    #[error("the selectors cannot be read: {0}")]
+    Selectors(#[from] SplitError),
 }
 
 fn non_empty(text: &str) -> Option<String> {
@@ -191,6 +197,7 @@ fn non_empty(text: &str) -> Option<String> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostList {
     pub query: HostQuery,
+    pub select: SelectorInput,
     pub order: Order,
     /// The number of rows on earlier pages, unless the order is the default.
     skip: usize,
@@ -213,6 +220,7 @@ impl HostList {
         let sort = order.parameter();
         let parameters = [
             ("q", search.as_str()),
+            ("select", self.select.as_str()),
             ("state", state.map_or("", HostState::name)),
             ("cause", cause.as_deref().unwrap_or_default()),
             ("expires", expires_within.as_deref().unwrap_or_default()),
@@ -237,22 +245,23 @@ impl HostList {
     }
 
     /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
-    pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, ApiError> {
-        let found = self.find(state).await?;
+    pub(super) async fn parts(&self, state: &WebState, is_admin: bool) -> Result<Vec<Part>, ApiError> {
+        let operation = if is_admin && self.select.has_columns() { ADMIN_HOSTS } else { "hosts" };
+        let found = self.find(state, operation).await?;
         Ok(hosts_parts(self, &found, |host| state.api.tracker.forecaster.of(&host.identity)))
     }
 
     /// The servers on this page.
-    async fn find(&self, state: &WebState) -> Result<HostsReport, ApiError> {
+    async fn find(&self, state: &WebState, operation: &str) -> Result<HostsReport, ApiError> {
         if self.order == Order::default() {
-            return state.ask("hosts", &self.query).await;
+            return state.ask(operation, &self.query).await;
         }
 
         let mut query = HostQuery { most: HOSTS_PER_MESSAGE, ..self.query.clone() };
         let mut rows: Vec<HostView> = Vec::new();
         let mut total = 0_usize;
         loop {
-            let mut found: HostsReport = state.ask("hosts", &query).await?;
+            let mut found: HostsReport = state.ask(operation, &query).await?;
             total += found.page.hosts.len();
             rows.append(&mut found.page.hosts);
             rows.sort_by(|one, other| self.order.compare(one, other, found.has_rules));

@@ -32,8 +32,9 @@ use super::list::{HostList, HostsParameters};
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
+use super::selectors::OutdatedParameters;
 use super::{WebApp, pages};
-use crate::api::{ApiError, StatusReply, StatusReport};
+use crate::api::{ApiError, StatusReply, StatusReport, UnreadableRows, select_configured};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(800);
@@ -224,7 +225,8 @@ pub(super) enum LiveView {
     Fleet(Range),
     Hosts(Box<HostList>),
     Host(String),
-    Outdated,
+    /// With its selectors.
+    Outdated(Vec<String>),
     Invitations,
     Removed,
     /// A page on which only the header and the health summary change.
@@ -242,13 +244,15 @@ impl LiveView {
         let state = &app.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &app.live.rates.lock().of(*range)))],
-            Self::Hosts(list) => list.parts(state).await?,
+            Self::Hosts(list) => list.parts(state, admin).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
-            Self::Outdated => {
+            Self::Outdated(selectors) => {
                 let tracker = &state.api.tracker;
-                let groups = tracker.forecaster.groups(&tracker.forecaster.servers(), NAMES_PER_GROUP);
+                let selected = select_configured(&state.api, selectors, admin).await?;
                 pages::outdated_parts(
-                    groups,
+                    tracker.forecaster.groups(&selected.hosts, NAMES_PER_GROUP),
+                    selectors,
+                    UnreadableRows::of(&selected).as_ref(),
                     tracker.forecaster.summary().not_checked,
                     tracker.view().is_partial,
                 )
@@ -306,6 +310,7 @@ pub(super) async fn hosts(
     parameters: web::Query<HostsParameters>,
 ) -> HttpResponse {
     match parameters.into_inner().list() {
+        Ok(list) if list.select.has_columns() => events(app, &request, LiveView::Header).await,
         Ok(list) => events(app, &request, LiveView::Hosts(Box::new(list))).await,
         Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
     }
@@ -321,8 +326,17 @@ pub(super) async fn host(
 }
 
 /// `/events/outdated`
-pub(super) async fn outdated(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
-    events(app, &request, LiveView::Outdated).await
+pub(super) async fn outdated(
+    app: web::Data<WebApp>,
+    request: HttpRequest,
+    parameters: web::Query<OutdatedParameters>,
+) -> HttpResponse {
+    let select = &parameters.select;
+    match select.selectors() {
+        Ok(_) if select.has_columns() => events(app, &request, LiveView::Header).await,
+        Ok(selectors) => events(app, &request, LiveView::Outdated(selectors)).await,
+        Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
+    }
 }
 
 /// `/events/invitations`

@@ -15,6 +15,7 @@ pub(crate) mod pages;
 mod rate;
 mod reprovision;
 mod routes;
+mod selectors;
 mod sessions;
 #[cfg(test)]
 mod tests;

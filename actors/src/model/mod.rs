@@ -17,6 +17,7 @@ mod peer_deadlines;
 pub(crate) mod preflight;
 pub(crate) mod reason;
 mod result;
+mod selector;
 pub(crate) mod shutdowns;
 pub(crate) mod skew_table;
 pub(crate) mod states;
@@ -41,6 +42,7 @@ pub use preflight::{
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
 pub use result::AttemptResult;
+pub use selector::{InvalidSelector, SelectedServers, SelectionError, Selector, SelectorKey, Selectors};
 pub use shutdowns::{HostShutdown, RecentShutdowns};
 pub use states::{Counts, HostState};
 pub use steps::Step;

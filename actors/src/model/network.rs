@@ -202,6 +202,11 @@ impl NetworkDirectory {
         !self.declared.is_empty()
     }
 
+    /// `default`, and the entries of `fleet.networks`.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &NetworkName> {
+        std::iter::once(NetworkName::default_network()).chain(self.declared.keys())
+    }
+
     pub(crate) fn is_declared(&self, name: &NetworkName) -> bool {
         name.is_default() || self.declared.contains_key(name)
     }

@@ -5,13 +5,15 @@
 //! for operators (docs/diff.md).
 //!
 //! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
-//! whether the server's provisioning.jwt still leads to our brokers.
+//! whether the server's provisioning.jwt still leads to our brokers. `rows.rs` looks servers up in the inventory for
+//! operators' selectors.
 
 mod batch;
 pub(crate) mod forecast;
 mod keys;
 pub(crate) mod programs;
 mod route;
+mod rows;
 pub(crate) mod settings;
 
 use std::sync::Arc;
@@ -27,14 +29,16 @@ use self::forecast::port::Decider;
 use self::route::Routes;
 use crate::admission::NameBinding;
 use crate::broker::{LinkHandle, Servers, SrvResolver};
-use crate::model::{InstanceKeys, KeySet, PreflightReason, PreflightResult};
+use crate::model::{InstanceKeys, KeySet, PreflightReason, PreflightResult, SelectionError, Selectors};
 use crate::rules::needs_inventory_rpc;
 use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
 pub use self::forecast::departures::ConfirmedDestinations;
 pub use self::forecast::port::{PreflightInput, PreflightPort};
+pub use self::forecast::selection::ROW_LOOKUPS_WITHIN;
 pub use self::programs::ExternalPrograms;
+pub use self::rows::RowSelection;
 pub use self::settings::PreflightSettings;
 
 /// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
@@ -158,6 +162,13 @@ impl PreflightPort for PreflightChecker {
             // A renewal runs every step without `once`, and such a step may read facts.
             decides_by_facts || self.programs.steps.iter().any(|step| !step.once)
         })
+    }
+
+    fn row_selection<'a>(
+        &'a self,
+        selectors: &'a Selectors,
+    ) -> BoxFuture<'a, Result<RowSelection<'a>, SelectionError>> {
+        Box::pin(RowSelection::begin(&self.settings, selectors))
     }
 
     fn run_preflight<'a>(&'a self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {

@@ -9,6 +9,7 @@
 
 mod cells;
 mod check;
+pub(crate) mod columns;
 mod evaluate;
 mod file;
 pub(crate) mod fleet;

@@ -28,6 +28,13 @@ pub struct HostQuery {
     /// Only these servers. `*` stands for any text.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+    /// Only servers that match these selectors: `network=NAME`, `label.NAME=VALUE` or, for admins, `row.COLUMN=VALUE`.
+    /// `!=` negates.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub select: Vec<String>,
+    /// The servers that match `select`. The caller supplies them, because it may have to ask the inventory.
+    #[serde(skip)]
+    pub selected_servers: Arc<BTreeSet<Identity>>,
     /// Only servers in this state.
     pub state: Option<HostState>,
     /// Only servers in one of these states.
@@ -92,6 +99,8 @@ impl Default for HostQuery {
     fn default() -> Self {
         Self {
             names: Vec::new(),
+            select: Vec::new(),
+            selected_servers: Arc::default(),
             state: None,
             any_of: None,
             pattern: None,
@@ -170,6 +179,7 @@ impl HostQuery {
                 && expires_within
                     .is_none_or(|time| time.is_some_and(|time| server.needs_renewal_within(time)))
                 && (!self.outdated || self.outdated_servers.contains(server.name))
+                && (self.select.is_empty() || self.selected_servers.contains(server.name))
                 && self.matches_name(server.name)
         }
     }

@@ -127,6 +127,11 @@ impl SchedulerHandle {
         self.call(move |scheduler, _| scheduler.hosts(&query)).await
     }
 
+    /// Returns the names of all servers that match, regardless of pages.
+    pub async fn matching_names(&self, query: HostQuery) -> Result<BTreeSet<Identity>, AskError> {
+        self.call(move |scheduler, _| scheduler.matching_names(&query)).await
+    }
+
     /// Returns one server, or `None` if it is unknown.
     pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
         self.call(move |scheduler, _| scheduler.host(&identity)).await

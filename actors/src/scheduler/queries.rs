@@ -210,6 +210,18 @@ impl Scheduler {
         HostPage { next: query.next(&hosts), hosts, total, shared, is_approximate: false }
     }
 
+    /// The names of the servers that match `query`, on all of its pages.
+    pub(super) fn matching_names(&self, query: &HostQuery) -> BTreeSet<Identity> {
+        if query.selects_shutdowns() {
+            return self.shut_down_names(query);
+        }
+
+        self.read_fleet(&self.roster(), |fleet| {
+            let servers = fleet.servers(query.selects_records()).chain(fleet.shared_servers());
+            servers.filter(query.filter()).map(|server| server.name.clone()).collect()
+        })
+    }
+
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
         let Clocks { now, wall_ms } = self.clocks();
         if let Some(entry) = self.roster().get(identity).filter(|entry| !entry.is_hidden) {

@@ -5,7 +5,9 @@
 //! comes from the journal's history of attempts, which is bounded and survives a restart. Each instance only knows
 //! the shutdowns that it has sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_proto::choria::Identity;
 
 use super::queries::age_ms;
 use super::{HostPage, HostQuery, HostView, Scheduler};
@@ -48,6 +50,14 @@ impl Scheduler {
         let on_page = names.iter().filter_map(|name| by_name.get(name));
         let hosts: Vec<_> = on_page.map(|shutdown| self.view_of_shutdown(shutdown)).collect();
         HostPage { next: query.next(&hosts), hosts, total, ..HostPage::default() }
+    }
+
+    /// The names on all pages of a query with the cause `shut_down`.
+    pub(super) fn shut_down_names(&self, query: &HostQuery) -> BTreeSet<Identity> {
+        let names = self.recent_shutdowns().into_iter().map(|shutdown| shutdown.name);
+        let other_filters = HostQuery { cause: None, ..query.clone() };
+        let passes = other_filters.filter();
+        self.read_fleet(&self.roster(), |fleet| names.filter(|name| passes(&fleet.server(name))).collect())
     }
 
     /// The server as `hosts` shows it anyway, with the shutdown as its result and note.

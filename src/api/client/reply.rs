@@ -6,10 +6,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::api::ApiError;
+use crate::api::{ApiError, UnreadableRows};
 
 /// The error code of a reply that this program can't read.
 const UNREADABLE: &str = "unreadable_reply";
+/// The field of a response that has [`UnreadableRows`].
+const UNREADABLE_ROWS: &str = "unreadable_rows";
 
 /// Error response. The headers `Nats-Service-Error` and `Nats-Service-Error-Code` contain the error, too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -23,8 +25,8 @@ pub(crate) struct ErrorReply {
 /// Details of an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct ErrorBody {
-    /// Stable error code for programs: `bad_input`, `unknown_host`, `committed`, `not_now`, `busy`, `unavailable` or
-    /// `too_large`.
+    /// Stable error code for programs: `bad_input`, `forbidden`, `unknown_host`, `committed`, `not_now`, `busy`,
+    /// `unavailable` or `too_large`.
     pub code: String,
     /// Corresponding HTTP status code.
     pub status: u16,
@@ -128,10 +130,20 @@ pub(crate) struct InstanceReplies {
 }
 
 impl InstanceReplies {
-    /// True if all known instances replied without an error, and none would lose the change at a restart.
+    /// True if all known instances replied without an error, none would lose the change at a restart, and all could
+    /// read the rows that the selectors need.
     pub(crate) fn is_success(&self) -> bool {
-        let is_lasting = |body: &Value| body.get("unsaved") != Some(&Value::Bool(true));
-        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_lasting))
+        let is_complete = |body: &Value| {
+            body.get("unsaved") != Some(&Value::Bool(true)) && body.get(UNREADABLE_ROWS).is_none()
+        };
+        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_complete))
+    }
+
+    /// The servers that the instances have not selected, because their rows can't be read.
+    pub(crate) fn unreadable_rows(&self) -> Option<UnreadableRows> {
+        let found =
+            self.bodies().filter_map(|body| UnreadableRows::deserialize(body.get(UNREADABLE_ROWS)?).ok());
+        UnreadableRows::join(found)
     }
 
     pub(crate) fn exit(&self) -> Exit {

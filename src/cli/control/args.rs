@@ -11,6 +11,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, Resettable, TypedValueP
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
+use quartermaster_actors::model::Selector;
 use quartermaster_common::duration::parse_duration;
 use quartermaster_common::suggest::near;
 use quartermaster_common::telemetry::plain_text;
@@ -24,7 +25,7 @@ use super::reprovision::ReprovisionArgs;
 use super::route::route;
 use crate::api::removed_names;
 use crate::api::{
-    FieldKind, KEEP_RUNNING, MATCH_CASE, OPERATIONS, Operation, RequestField, RequestFields, SENT_MS,
+    FieldKind, KEEP_RUNNING, MATCH_CASE, OPERATIONS, Operation, RequestField, RequestFields, SELECT, SENT_MS,
     SINCE_MS, find_operation,
 };
 use crate::environment;
@@ -174,21 +175,23 @@ fn given_fields(operation: &'static Operation, matches: &ArgMatches) -> RequestF
     given.collect()
 }
 
-/// The fields that the user can set. `diff` only offers `names`, because it fetches all pages by itself.
+/// The fields that the user can set. `diff` only offers `names` and `select`, because it fetches all pages by itself.
 /// Times and `match_case` are added when the request is sent.
 fn fields_with_options(operation: &'static Operation) -> impl Iterator<Item = &'static RequestField> {
     let fields = operation
         .fields
         .iter()
         .filter(|field| ![SENT_MS, SINCE_MS, MATCH_CASE, KEEP_RUNNING].contains(&field.name.as_ref()));
-    fields.filter(|field| operation.name != "diff" || field.name == "names")
+    fields.filter(|field| operation.name != "diff" || ["names", SELECT].contains(&field.name.as_str()))
 }
 
 fn subcommand_for(operation: &'static Operation) -> Command {
     let mut command = Command::new(operation.name).args(fields_with_options(operation).map(argument));
     command = match operation.name {
         "diff" => DiffArgs::augment_args(command),
-        "reprovision" => ReprovisionArgs::augment_args(command),
+        "reprovision" => {
+            ReprovisionArgs::augment_args(command).mut_arg(SELECT, |select| select.conflicts_with("cancel"))
+        }
         "status" => command.arg(FailOn::argument()),
         // An invitation for new machines has a secret. The command makes it and its digest itself.
         "invite" => command
@@ -215,7 +218,13 @@ fn subcommand_for(operation: &'static Operation) -> Command {
 
     command = AccessArgs::augment_args(command).about(operation.about);
     if !operation.one_of.is_empty() {
-        command = command.group(ArgGroup::new("one_of").required(true).args(operation.one_of));
+        // Selectors narrow any of these options, or stand alone.
+        let has_selectors = operation.field(SELECT).is_some();
+        command = command.group(ArgGroup::new("one_of").required(!has_selectors).args(operation.one_of));
+        if has_selectors {
+            let servers = ArgGroup::new("servers").args(operation.one_of).arg(SELECT);
+            command = command.group(servers.required(true).multiple(true));
+        }
     }
     command
 }
@@ -236,6 +245,10 @@ fn argument(field: &'static RequestField) -> Arg {
     let arg = match &field.kind {
         FieldKind::List if name == "labels" => {
             return arg.long("label").value_name("NAME=VALUE").action(ArgAction::Append);
+        }
+        FieldKind::List if name == SELECT => {
+            let checked = |text: &str| text.parse::<Selector>().map(|_| text.to_owned());
+            return arg.long(SELECT).value_name("KEY=VALUE").action(ArgAction::Append).value_parser(checked);
         }
         FieldKind::Choice(values) => {
             let shown = values.iter().map(|value| PossibleValue::new(value.as_str()));

@@ -14,6 +14,7 @@ use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use quartermaster_actors::broker::BrokerClient;
+use quartermaster_actors::preflight::ROW_LOOKUPS_WITHIN;
 use quartermaster_common::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -23,7 +24,10 @@ use super::args::AccessArgs;
 use crate::api::client::{
     ErrorBody, InstanceReplies, InstanceReply, NotAReply, append_pages, first_page_request, send,
 };
-use crate::api::{AmbiguousName, RequestFields, Spellings, named_servers, selects_all_spellings};
+use crate::api::{
+    ADMIN_HOSTS, AmbiguousName, RequestFields, Spellings, named_servers, selects_all_spellings,
+    selects_by_column,
+};
 use crate::config::settings::Config;
 use crate::daemon::network::NetworkAccess;
 use crate::daemon::operators::{OperatorFileError, OperatorKey, REPLIES};
@@ -46,6 +50,9 @@ pub(crate) enum AskFault {
     NoReply(&'static str),
     #[error("could not send the request to the broker: {0}")]
     Broker(String),
+    /// The text says what the broker or an instance has answered.
+    #[error("selecting by column needs an admin's credentials, and instances of release 0.7.0 or later: {0}")]
+    ColumnsRefused(String),
 }
 
 impl From<async_nats::Error> for AskFault {
@@ -126,6 +133,43 @@ impl<'a> Instances<'a> {
         Ok(Self { access, config, prefix, key, client })
     }
 
+    fn subject(&self, instance: Option<&str>, operation: &str) -> String {
+        match instance {
+            Some(instance) => format!("{}.{operation}.{instance}", self.prefix),
+            None => format!("{}.{operation}", self.prefix),
+        }
+    }
+
+    /// The timeout for a request, which is longer if the instance has to ask the inventory.
+    fn timeout_for(&self, fields: &RequestFields) -> Duration {
+        self.access.timeout + if selects_by_column(fields) { ROW_LOOKUPS_WITHIN } else { Duration::ZERO }
+    }
+
+    /// Sends an empty query for admins, so that a refusal or an instance without that query is noticed without the long
+    /// timeout of the real request. The error says who has refused.
+    pub(super) async fn try_admin_query(
+        &self,
+        instance: Option<&str>,
+        operation: &str,
+    ) -> Result<(), String> {
+        // No name is this late in the order of names.
+        let fields = RequestFields::from_iter([("after".to_owned(), "~".into())]);
+        let subject = self.subject(instance, operation);
+        let replies = tokio::select! {
+            biased;
+            () = self.client.refusal_of(subject.clone()) => return Err(format!("the broker refuses `{subject}`")),
+            replies = self.request(instance, operation, fields, self.access.timeout) => replies,
+        };
+
+        let replies = replies.map_err(|_| format!("no instance answers on `{subject}`"))?;
+        let error = replies
+            .replies
+            .iter()
+            .find_map(|reply| Some(format!("{}: {}", reply.instance, reply.body.as_ref().err()?.message)));
+        let silence = replies.silent.first().map(|name| format!("{name} does not answer on `{subject}`"));
+        error.or(silence).map_or(Ok(()), |why| Err(plain_text(&why, false)))
+    }
+
     /// Sends one message, and returns the subscription to its replies.
     async fn send(
         &self,
@@ -134,11 +178,7 @@ impl<'a> Instances<'a> {
         operation: &str,
         fields: RequestFields,
     ) -> Result<BoxStream<'static, Message>, AskFault> {
-        let subject = match instance {
-            Some(instance) => format!("{}.{operation}.{instance}", self.prefix),
-            None => format!("{}.{operation}", self.prefix),
-        };
-
+        let subject = self.subject(instance, operation);
         let (inbox, body) = match &self.key {
             Some(key) => {
                 let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
@@ -168,8 +208,8 @@ impl<'a> Instances<'a> {
         operation: &'static str,
         fields: RequestFields,
     ) -> Result<InstanceReplies, AskFault> {
-        let mut replies =
-            self.request(self.access.instance.as_deref(), operation, fields, self.access.timeout).await?;
+        let timeout = self.timeout_for(&fields);
+        let mut replies = self.request(self.access.instance.as_deref(), operation, fields, timeout).await?;
 
         let has_response = replies.bodies().next().is_some();
         if has_response {
@@ -213,7 +253,7 @@ impl<'a> Instances<'a> {
     ) -> Result<T, InstanceFault> {
         let failed = |source| InstanceFault { instance: instance.to_owned(), source };
         let replies =
-            self.request(Some(instance), operation, fields.clone(), self.access.timeout + extra).await;
+            self.request(Some(instance), operation, fields.clone(), self.timeout_for(fields) + extra).await;
         let reply = replies.map_err(|fault| failed(NoResponse::Request(fault)))?.replies.pop();
 
         let body = reply.ok_or_else(|| failed(NoResponse::Silent))?.body;
@@ -317,14 +357,20 @@ impl<'a> Instances<'a> {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
-        let mut replies = self.ask("hosts", first_page_request(&fields, wanted)).await?;
+        let operation = if selects_by_column(&fields) { ADMIN_HOSTS } else { "hosts" };
+        if operation == ADMIN_HOSTS {
+            let instance = self.access.instance.as_deref();
+            self.try_admin_query(instance, operation).await.map_err(AskFault::ColumnsRefused)?;
+        }
+        let mut replies = self.ask(operation, first_page_request(&fields, wanted)).await?;
 
         // If a later page fails, the hosts so far are kept, and the failure is reported beside them.
         let mut errors = Vec::new();
         for InstanceReply { instance, body } in &mut replies.replies {
             let Ok(body) = body else { continue };
             let ask = |request| async {
-                let answer = self.request(Some(instance), "hosts", request, self.access.timeout).await;
+                let answer =
+                    self.request(Some(instance), operation, request, self.timeout_for(&fields)).await;
                 answer.ok()?.replies.pop()
             };
 

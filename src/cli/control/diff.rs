@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult, policy_warnings};
+use quartermaster_actors::model::{
+    InvalidSelector, PreflightGroup, PreflightOutcome, PreflightResult, SelectionError, Selectors,
+    policy_warnings,
+};
 use quartermaster_actors::preflight::{ConfirmedDestinations, PreflightInput, PreflightPort as _};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
@@ -23,8 +26,9 @@ use super::candidate::{Candidate, CandidateError};
 use super::{AccessArgs, show};
 use crate::api::client::InstanceReplies;
 use crate::api::{
-    DiffPage, HealthProblem, ProblemKind, ProblemLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN,
-    SnapshotsPage, servers,
+    ADMIN_DIFF, DiffPage, HealthProblem, ProblemKind, ProblemLevel, RequestFields, SELECT, SINCE_MS,
+    SLOW_PAGE_WITHIN, SnapshotsPage, UnreadableRows, selector_texts, selects_by_column, servers,
+    without_columns,
 };
 use crate::config::initialised_file;
 use crate::daemon::preflight::candidate_checker;
@@ -60,6 +64,7 @@ struct FleetDiff {
     instances: Vec<String>,
     /// The requested names that no instance knows.
     missing: Vec<String>,
+    unreadable_rows: Option<UnreadableRows>,
     warnings: Vec<String>,
     /// Why an instance has not loaded its current configuration files.
     unapplied: Vec<String>,
@@ -75,6 +80,10 @@ pub(super) enum DiffError {
     Request(#[from] AskFault),
     #[error(transparent)]
     Instance(#[from] InstanceFault),
+    #[error(transparent)]
+    Selector(#[from] InvalidSelector),
+    #[error(transparent)]
+    Selection(#[from] SelectionError),
     #[error("the servers cannot be compared:\n{}", show::problems(.0).join("\n"))]
     Incomplete(InstanceReplies),
     #[error("unable to determine which servers are outdated: {why}")]
@@ -120,21 +129,22 @@ pub(super) async fn run(
     }
 
     let fails_check = args.exit_code && (has_problems || is_all_unknown || has_unapplied_files);
-    let is_ok = diff.missing.is_empty();
+    let is_ok = diff.missing.is_empty() && diff.unreadable_rows.is_none();
 
     if instances.access.json {
-        let FleetDiff { instances, missing, warnings, .. } = diff;
+        let FleetDiff { instances, missing, unreadable_rows, warnings, .. } = diff;
         let output = json!({
             "ok": is_ok,
             "instances": instances,
             "groups": groups,
             "missing": missing,
+            "unreadable_rows": unreadable_rows,
             "warnings": warnings,
         });
         out.escaped(&format!("{output}\n"));
     } else {
         out.text(&fold_for_stdout(&text(&groups, has_unapplied_files)));
-        diff.print_remarks();
+        diff.print_remarks(fields.contains_key(SELECT));
     }
 
     Ok(if is_ok && !fails_check { Exit::Success } else { Exit::Failure })
@@ -147,14 +157,16 @@ pub(super) async fn prepare_reprovision(
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
 ) -> Result<(), DiffError> {
-    let everything = RequestFields::new();
-    let Ok(mut diff) = FleetDiff::begin(&everything, instances).await else { return Ok(()) };
+    // Only the request itself looks up rows, so this may compare more servers than are selected.
+    let mut scope = without_columns(fields);
+    scope.retain(|name, _| name == SELECT);
+    let Ok(mut diff) = FleetDiff::begin(&scope, instances).await else { return Ok(()) };
     if let Some(why) = diff.take_unapplied(instances, system).first() {
         return Err(DiffError::Unapplied { why: why.clone() });
     }
 
     for instance in diff.instances.clone() {
-        diff.fetch(&instance, &everything, instances).await?;
+        diff.fetch(&instance, &scope, instances).await?;
     }
     fields.extend(diff.since_ms.map(|since| (SINCE_MS.to_owned(), since.into())));
     Ok(())
@@ -211,7 +223,7 @@ impl FleetDiff {
     /// Chooses the instances to ask. If they share their records of servers, one is enough, preferably the one that
     /// would reprovision them. If each knows only its own servers, all must answer.
     async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, DiffError> {
-        let mut fields = fields.clone();
+        let mut fields = without_columns(fields);
         // An empty page is enough to learn that.
         fields.insert("most".to_owned(), 0.into());
         let replies = instances.ask("diff", fields).await?;
@@ -257,9 +269,15 @@ impl FleetDiff {
         fields: &RequestFields,
         instances: &Instances<'_>,
     ) -> Result<(), DiffError> {
+        let operation = if selects_by_column(fields) { ADMIN_DIFF } else { "diff" };
+        if operation == ADMIN_DIFF {
+            instances.try_admin_query(Some(instance), operation).await.map_err(AskFault::ColumnsRefused)?;
+        }
+
         let mut fields = fields.clone();
         loop {
-            let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
+            let page: DiffPage = instances.ask_one(instance, operation, &fields, SLOW_PAGE_WITHIN).await?;
+            self.add_unreadable_rows(page.unreadable_rows);
             for group in page.groups {
                 self.results.extend(group.names.into_iter().map(|name| (name, group.preflight.clone())));
             }
@@ -282,7 +300,8 @@ impl FleetDiff {
         fields: &RequestFields,
         instances: &Instances<'_>,
     ) -> Result<(), DiffError> {
-        let mut fields = fields.clone();
+        let selectors = Selectors::parse(&selector_texts(fields).map(str::to_owned).collect::<Vec<_>>())?;
+        let mut fields = without_columns(fields);
         let mut cases = Vec::new();
         // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
         let mut bindings = BTreeMap::new();
@@ -310,6 +329,17 @@ impl FleetDiff {
             return Err(DiffError::Undecryptable { instance: instance.to_owned() });
         }
 
+        // Columns are those of the previewed inventory, so that the selectors match what they will match later.
+        if selectors.has_columns() {
+            let mut selection = preflight_checker.row_selection(&selectors).await?;
+            for batch in cases.chunks(BATCH_SIZE) {
+                selection.add(batch).await;
+            }
+            let selected = selection.finish()?;
+            self.add_unreadable_rows(UnreadableRows::of(&selected));
+            cases.retain(|case| selected.hosts.contains(&case.host));
+        }
+
         for batch in cases.chunks(BATCH_SIZE) {
             for (case, mut result) in batch.iter().zip(preflight_checker.run_preflight(batch).await) {
                 confirmed.correct(&case.host, &mut result);
@@ -319,7 +349,11 @@ impl FleetDiff {
         Ok(())
     }
 
-    fn print_remarks(&self) {
+    fn add_unreadable_rows(&mut self, rows: Option<UnreadableRows>) {
+        self.unreadable_rows = UnreadableRows::join(self.unreadable_rows.take().into_iter().chain(rows));
+    }
+
+    fn print_remarks(&self, has_selectors: bool) {
         for warning in &self.warnings {
             say(&format!("warning: {warning}\n"));
         }
@@ -328,8 +362,15 @@ impl FleetDiff {
                 "error: no provisioned server matches `{name}`; `quartermaster hosts` shows names and states\n"
             ));
         }
+        for line in self.unreadable_rows.iter().flat_map(UnreadableRows::lines) {
+            say(&format!("error: {}\n", plain_text(&line, false)));
+        }
         if self.results.is_empty() && self.missing.is_empty() {
-            say("no server has been provisioned yet\n");
+            say(if has_selectors {
+                "no provisioned server matches the selectors\n"
+            } else {
+                "no server has been provisioned yet\n"
+            });
         }
     }
 }

@@ -61,6 +61,9 @@ pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
     for name in &replies.silent {
         lines.push(format!("error: {}: the instance did not respond in time", plain_text(name, false)));
     }
+
+    let unreadable_rows = replies.unreadable_rows().map_or_default(|rows| rows.lines());
+    lines.extend(unreadable_rows.iter().map(|line| format!("error: {}", plain_text(line, false))));
     lines
 }
 

@@ -70,6 +70,10 @@ const REFUSED: &[(&str, &str, &str, &str)] = &[
     ("hosts", "{\"most\":1001}", "/most", "from 1 to 1000"),
     ("hosts", "{\"most\":1.5}", "/most", "whole number"),
     ("hosts", "{\"after\":1}", "/after", "a number"),
+    ("hosts", "{\"select\":[\"role=db\"]}", "/select", "not a selector"),
+    ("reprovision", "{\"who\":\"a\",\"why\":\"b\",\"select\":[]}", "/names", "exactly one"),
+    ("reprovision", "{\"who\":\"a\",\"why\":\"b\",\"select\":[\"\"]}", "/select", "not a selector"),
+    ("reprovision", "{\"who\":\"a\",\"why\":\"b\",\"select\":[\"network=a\"],\"cancel\":true}", "/select", "takes no selectors"),
 ];
 
 #[actix::test]
@@ -133,6 +137,8 @@ fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
             "ping",
             "status",
             "hosts",
+            "admin_hosts",
+            "admin_diff",
             "host",
             "config",
             "invitations",

@@ -12,7 +12,7 @@ use super::manual::with_code;
 use super::marks::ServerMarks;
 use super::overview::{Part, host_link, state_label};
 use super::part;
-use crate::api::HostsReport;
+use crate::api::{HostsReport, UnreadableRows};
 use crate::web::access::Visitor;
 use crate::web::list::{Column, HostList};
 
@@ -48,6 +48,7 @@ pub(in crate::web) fn hosts(
                     placeholder="web* db1.example.net" autocomplete="off" spellcheck="false"
                     autocapitalize="none";
             }
+            (list.select.field(visitor.admin().is_some()))
             (choice("state", "State", &states, state))
             @if !causes.is_empty() { (choice("cause", "Cause", &causes, cause)) }
             @if let Some(time) = &search.expires_within {
@@ -57,8 +58,8 @@ pub(in crate::web) fn hosts(
             button { "Show" }
         }
         @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
-            // A retry can't reach a server that was shut down.
-            @if !search.selects_shutdowns() { (retry_all(session, cause)) }
+            // A retry can't reach a server that was shut down, and would reach those that the selectors leave out.
+            @if !search.selects_shutdowns() && search.select.is_empty() { (retry_all(session, cause)) }
         }
         section id="list" aria-label="Search results" { (part(parts, "list")) }
     }
@@ -86,12 +87,17 @@ pub(in crate::web) fn hosts_parts(
     preflight_of: impl Fn(&HostView) -> Option<PreflightResult>,
 ) -> Vec<Part> {
     let page = &found.page;
+    let unreadable = unreadable_rows(found.unreadable_rows.as_ref());
     if page.hosts.is_empty() {
-        return vec![("list", html! { p.calm { "No servers match. " a href="/hosts" { "Show all" } } })];
+        return vec![(
+            "list",
+            html! { (unreadable) p.calm { "No servers match. " a href="/hosts" { "Show all" } } },
+        )];
     }
 
     let has_networks = page.hosts.iter().any(|host| host.network.is_some());
     let html = html! {
+        (unreadable)
         p.found {
             @if page.is_approximate { "about " }
             b { (count(page.total)) } @if page.total == 1 { " server" } @else { " servers" }
@@ -116,6 +122,15 @@ pub(in crate::web) fn hosts_parts(
         }
     };
     vec![("list", html)]
+}
+
+/// Names the servers that the selectors could not examine.
+pub(super) fn unreadable_rows(rows: Option<&UnreadableRows>) -> Html {
+    html! {
+        @if let Some(rows) = rows {
+            div.notice.bad role="alert" { @for line in rows.lines() { div { (with_code(&line)) } } }
+        }
+    }
 }
 
 /// A link that sorts by this column, or reverses its order.

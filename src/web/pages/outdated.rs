@@ -3,9 +3,12 @@
 use maud::{Html, html};
 use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult};
 use quartermaster_common::page::{Text, count};
+use quartermaster_common::quote::quoted;
 
+use super::list::unreadable_rows;
 use super::manual::{fix, with_code};
 use super::{Part, host_link, part, table_head};
+use crate::api::UnreadableRows;
 
 const MAX_GROUPS: usize = 200;
 
@@ -24,9 +27,10 @@ pub(super) fn changes(preflight: &PreflightResult) -> Html {
     html! { @for change in &preflight.changes { div.why { code { (Text(change.to_string())) } } } }
 }
 
-pub(in crate::web) fn outdated(parts: &[Part]) -> Html {
+pub(in crate::web) fn outdated(parts: &[Part], selector_field: &Html) -> Html {
     html! {
         h1 { "Outdated servers" }
+        form.filter action="/outdated" method="get" { (selector_field) button { "Show" } }
         section id="outdated" aria-label="Servers by configuration drift" { (part(parts, "outdated")) }
     }
 }
@@ -34,6 +38,8 @@ pub(in crate::web) fn outdated(parts: &[Part]) -> Html {
 /// The live part of the page.
 pub(in crate::web) fn outdated_parts(
     mut groups: Vec<PreflightGroup>,
+    selectors: &[String],
+    unreadable: Option<&UnreadableRows>,
     not_checked: usize,
     is_partial: bool,
 ) -> Vec<Part> {
@@ -41,12 +47,17 @@ pub(in crate::web) fn outdated_parts(
     let is_truncated = groups.len() > MAX_GROUPS;
     PreflightGroup::keep_most_important(&mut groups, MAX_GROUPS);
 
+    let options: String =
+        selectors.iter().flat_map(|selector| [" --select ".to_owned(), quoted(selector)]).collect();
+    let command = format!("quartermaster reprovision --outdated{options} --wait --reason REASON");
+
     let html = html! {
+        (unreadable_rows(unreadable))
         @if not_checked > 0 {
             p.calm { "Servers without a preflight check since the last change: " b { (count(not_checked)) } }
         }
         @if groups.is_empty() {
-            p.calm { "No server has been configured yet." }
+            p.calm { @if selectors.is_empty() { "No server has been configured yet." } @else { "No servers match." } }
         } @else {
             table.failures.results {
                 (table_head(&["Result", "Servers", "If reprovisioned now", "Names"]))
@@ -57,7 +68,7 @@ pub(in crate::web) fn outdated_parts(
             p.calm { "Only part of the fleet is shown. " code { "quartermaster diff" } " shows all servers." }
         }
         @if has_outdated {
-            p.calm { (fix("To update the outdated servers: quartermaster reprovision --outdated --wait --reason REASON")) }
+            p.calm { (fix(&format!("To update the outdated servers: {command}"))) }
         }
     };
     vec![("outdated", html)]

@@ -162,6 +162,7 @@ impl FakeDesk {
             would_remove: preview,
             warning: None,
             unsaved: false,
+            unreadable_rows: None,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
             operation,
@@ -204,6 +205,7 @@ fn found(hosts: Vec<HostView>, query: &HostQuery) -> HostsReport {
     hosts.truncate(most);
     HostsReport {
         spellings: None,
+        unreadable_rows: None,
         has_rules: false,
         instance: "prov1.example.net".to_owned(),
         page: HostPage { hosts, next, total, shared: 0, is_approximate: false },

@@ -95,6 +95,10 @@ fn operators(option: &str, collective: &str) {
     for command in ["pause --reason x", "forget web1.example.net --reason x", "invite web2.example.net"] {
         has(&fails(&folder, &format!("quartermaster {command} {reader}")), "monitoring has read-only access");
     }
+    for command in ["hosts", "diff"] {
+        let by_column = format!("quartermaster {command} --select row.role=db {reader}");
+        has(&fails(&folder, &by_column).replace('\n', " "), "read-only");
+    }
     assert_eq!(folder.run("grep forbidden provisioner/state/audit.log | grep -c monitoring"), "3\n");
     folder.run(&format!("quartermaster status --fail-on paused,broker {reader}"));
 

@@ -9,7 +9,7 @@ mod mistakes;
 mod names;
 mod operations;
 mod pause;
-mod permissions;
+pub mod permissions;
 mod replies;
 mod schema;
 mod screen;

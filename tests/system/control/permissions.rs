@@ -15,7 +15,7 @@ const NAME: &str = "prov1.example.net";
 const WARNING: &str = "everybody who can reach the broker can control this instance";
 
 /// The broker configuration from docs/reference/control.md.
-fn documented() -> String {
+pub fn documented() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/control.md");
     let page = std::fs::read_to_string(page).unwrap();
     let block = page.split("```").find(|block| block.contains("authorization {")).unwrap();

@@ -5,4 +5,5 @@ mod cluster;
 mod cluster_view;
 mod facts;
 mod networks;
+mod selectors;
 mod upgrade;

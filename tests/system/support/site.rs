@@ -248,14 +248,21 @@ impl Process {
         self.request(&format!("POST {path} HTTP/1.0\r\n{head}\r\n\r\n{body}"))
     }
 
-    fn request(&self, request: &str) -> Option<(u16, String)> {
+    /// Sends an HTTP request, and returns the status and the body.
+    pub fn request(&self, request: &str) -> Option<(u16, String)> {
+        let answer = self.exchange(request)?;
+        let (head, body) = answer.split_once("\r\n\r\n")?;
+        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    }
+
+    /// Sends an HTTP request, and returns the whole response.
+    pub fn exchange(&self, request: &str) -> Option<String> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.monitor)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream.write_all(request.as_bytes()).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
-        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+        Some(answer)
     }
 
     pub fn status(&self) -> Value {

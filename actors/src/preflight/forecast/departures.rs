@@ -18,6 +18,7 @@ use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::TrackerState;
 
 /// Maximum number of each kind of destination in a reply of the API, so that it fits into one NATS message.
+// limit: `diff --rules`, `--table` or `--helper`: {} undeclared broker lists and as many SRV domains count as confirmed; a move to a further one is shown as failing
 const MAX_REPORTED: usize = 100;
 
 /// Where confirmed servers connect, as far as no declared network says so.

@@ -20,6 +20,7 @@ mod host_keys;
 mod losses;
 pub(crate) mod port;
 mod results;
+pub(crate) mod selection;
 mod summary;
 mod sweep;
 
@@ -38,6 +39,7 @@ use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
 use self::port::{Decider, PreflightInput, PreflightPort};
 use self::results::{CheckTrigger, FinishedBatch};
+use self::selection::KeptSelections;
 use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
 use crate::model::PreflightResult;
@@ -78,11 +80,18 @@ pub struct Forecaster {
     summary: Mutex<Option<CachedForecast>>,
     /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
     facts: Mutex<FactStore>,
+    selections: Mutex<KeptSelections>,
 }
 
 impl Forecaster {
     pub(crate) fn new(settings: Arc<TrackerSettings>, store: Arc<ServerStore>) -> Self {
-        Self { settings, store, summary: Mutex::new(None), facts: Mutex::default() }
+        Self {
+            settings,
+            store,
+            summary: Mutex::new(None),
+            facts: Mutex::default(),
+            selections: Mutex::default(),
+        }
     }
 
     /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample

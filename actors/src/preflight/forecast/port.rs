@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
-use crate::model::{InstanceKeys, KeySet, PreflightResult};
+use crate::model::{InstanceKeys, KeySet, PreflightResult, SelectionError, Selectors};
+use crate::preflight::RowSelection;
 use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What produces the configurations of servers.
@@ -76,6 +77,14 @@ pub trait PreflightPort: Send + Sync {
     /// Whether a check may read facts. If not, they are not loaded for it.
     fn needs_facts(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
+    }
+
+    /// Opens the inventory of the rules, to select servers by the columns that these selectors name.
+    fn row_selection<'a>(
+        &'a self,
+        _: &'a Selectors,
+    ) -> BoxFuture<'a, Result<RowSelection<'a>, SelectionError>> {
+        Box::pin(async { Err(SelectionError::NoInventory) })
     }
 
     /// Runs the preflight checks. Returns one result for each input, in the same order.

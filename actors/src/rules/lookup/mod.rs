@@ -62,6 +62,8 @@ pub(super) struct RowLookup {
     /// `lookup.domain` in lower case, with a dot before it.
     domain_suffix: Option<String>,
     source: RowSource,
+    /// The settings that it was opened with, and the directory that their paths are relative to.
+    origin: (LookupSettings, PathBuf),
 }
 
 enum RowSource {
@@ -141,7 +143,7 @@ impl LookupSettings {
             }
         };
 
-        Some(RowLookup { key, domain_suffix: suffix, source })
+        Some(RowLookup { key, domain_suffix: suffix, source, origin: (self, directory.to_owned()) })
     }
 }
 
@@ -155,6 +157,14 @@ fn is_identity(reference: &StepReference) -> bool {
 }
 
 impl RowLookup {
+    /// Opens the same inventory again, for the columns in `audit`. Returns its first error if that fails.
+    pub(super) fn reopen(&self, audit: CellAudit) -> Result<Self, String> {
+        let (settings, directory) = self.origin.clone();
+        let mut faults = Faults::default();
+        let lookup = settings.open(&directory, audit, false, &mut faults, &mut TrackedFiles::default());
+        lookup.ok_or_else(|| faults.errors().next().map_or_default(ToString::to_string))
+    }
+
     pub(super) const fn is_over_http(&self) -> bool {
         matches!(self.source, RowSource::Http(_))
     }
