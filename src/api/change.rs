@@ -440,7 +440,7 @@ pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
     format!("{tried}{decide}{repeat}")
 }
 
-const AUDIT_FILE: &str = "audit.log";
+pub(crate) const AUDIT_FILE: &str = "audit.log";
 /// Version of the records' format. Records without a version have the same fields. The file is only appended to,
 /// never read.
 const FORMAT: u64 = 2;

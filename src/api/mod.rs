@@ -44,7 +44,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
-pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub(crate) use self::change::{AUDIT_FILE, Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub(crate) use self::client::{HOSTS_PER_MESSAGE, Peers};
 pub(crate) use self::cluster_requests::{joined_overview, run_for_cluster};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+mod backup;
 pub(crate) mod check;
 pub(crate) mod control;
 mod helper;
@@ -27,6 +28,7 @@ use quartermaster_common::telemetry;
 use quartermaster_common::telemetry::{LogConfig, LogLevel};
 use quartermaster_common::text::causes;
 
+use self::backup::BackupArgs;
 use self::check::{CheckArgs, Style, load_and_examine, render};
 use self::helper::HelperTestArgs;
 use self::provider::ProviderCommand;
@@ -52,6 +54,8 @@ pub enum Command {
     Run(RunArgs),
     /// Check the configuration and show all errors
     Check(CheckArgs),
+    /// Back up the state of this machine's instance
+    Backup(BackupArgs),
     /// Test your rules or helper
     Helper {
         /// What to do with it.
@@ -132,6 +136,7 @@ When invoked as choria-provisioner, this binary accepts the command line of Chor
             Self::Site(args) => site::run(args, control::describe_invitations, &mut out),
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
+            Self::Backup(args) => backup::run(args, &mut out),
             Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),
             Self::Control(command) => control::run(command, &environment::system_context(), &mut out),
             Self::Watch(args) => control::watch(args, &environment::system_context(), &mut out),

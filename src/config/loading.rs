@@ -97,6 +97,12 @@ pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     Loaded { config, faults }
 }
 
+/// Reads the YAML file alone, and fails only if it isn't a map. Invalid values are replaced by defaults.
+pub(crate) fn load_yaml_only(yaml: &Path) -> Result<Config, Faults> {
+    let mut faults = schema::faults(yaml, Path::new(""));
+    read_yaml(yaml, &mut faults).ok_or(faults)
+}
+
 /// Reads the YAML file without checks across keys. Returns `None` and adds an error if it isn't a map.
 pub(super) fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
     let refuse = |faults: &mut Faults, what: String, place, help: &str| {

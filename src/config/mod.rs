@@ -42,6 +42,7 @@ pub(crate) use self::fleet::FleetConfig;
 pub(crate) use self::keys::default_file;
 pub use self::loading::load;
 pub(crate) use self::networks::NetworkConfig;
+pub(crate) use self::rules_and_certificates::ISSUED_CERTIFICATES_FILE;
 pub(crate) use self::schema::SECRET_KEYS;
 pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenAddress, ListenTls,

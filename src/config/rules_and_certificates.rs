@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use crate::config::settings::Config;
 
 /// The file in the state directory that lists the issued certificates.
-const ISSUED_CERTIFICATES_FILE: &str = "issued-certificates.jsonl";
+pub(crate) const ISSUED_CERTIFICATES_FILE: &str = "issued-certificates.jsonl";
 
 impl Config {
     /// The directory of the YAML file, at which its relative paths begin.

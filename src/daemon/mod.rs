@@ -7,6 +7,7 @@
 //! has happened. The service manager is only told that the instance is ready after the actors and the
 //! listener have been started.
 
+pub(crate) mod backup;
 mod build;
 mod cluster;
 mod connect;
@@ -44,6 +45,7 @@ use quartermaster_common::telemetry::LogTarget;
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
 
+use self::backup::BackupListener;
 pub use self::build::ActorSlots;
 pub(crate) use self::connect::{
     BrokerUnreachable, ConnectError, ConnectReport, ControlClient, Route, connect_check, network_checks,
@@ -124,6 +126,8 @@ pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -
 
 /// A running instance.
 pub struct App {
+    /// Dropped before the daemon unlocks `state_dir`, so that it doesn't remove the socket of the next instance.
+    _backups: Option<BackupListener>,
     daemon: Daemon,
     web: Option<Arbiter>,
     signals: Signals,
@@ -154,6 +158,17 @@ impl App {
             None => None,
         };
 
+        let backups = config.state_dir.as_deref().and_then(|state_dir| {
+            let log_failure = |error: &std::io::Error| {
+                tracing::warn!(
+                    component = "app",
+                    "could not create the socket for backups in `state_dir`, so `quartermaster backup` only works \
+                     while this instance is stopped: {error}"
+                );
+            };
+            BackupListener::start(state_dir, &parts.tracker).inspect_err(log_failure).ok()
+        });
+
         let pid_file = options.pid_file.as_deref().map(PidFile::write).transpose()?;
         announce(&config.identity, &parts.link);
         tracing::info!(component = "app",
@@ -170,13 +185,22 @@ impl App {
         let reporter = StatusReporter::start(supervisor.heartbeat(), move || status.status().to_line())
             .map_err(AppError::Watchdog)?;
 
-        Ok(Self { daemon, web, signals, _watchdog: watchdog, _reporter: reporter, _pid_file: pid_file })
+        Ok(Self {
+            _backups: backups,
+            daemon,
+            web,
+            signals,
+            _watchdog: watchdog,
+            _reporter: reporter,
+            _pid_file: pid_file,
+        })
     }
 
     /// Runs until a signal, a drain or a fatal error ends the instance, then stops everything.
     pub async fn serve(self) -> Exit {
-        let Self { daemon, web, mut signals, _watchdog, _reporter, _pid_file } = self;
+        let Self { _backups: backups, daemon, web, mut signals, _watchdog, _reporter, _pid_file } = self;
         let stop_listener = || {
+            drop(backups);
             if let Some(web) = web {
                 web.stop();
             }

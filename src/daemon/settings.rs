@@ -39,7 +39,7 @@ const INTERPRETER_VARIABLE: &str = "X_PROVIDER_INTERPRETER";
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const MAX_CONTROL_REQUESTS: usize = 256;
 /// The file in `state_dir` that lists the issued server tokens.
-const ISSUED_TOKENS_FILE: &str = "issued-tokens.jsonl";
+pub(crate) const ISSUED_TOKENS_FILE: &str = "issued-tokens.jsonl";
 
 pub(crate) fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.canary.confirm_within, ..config.roster }

@@ -51,6 +51,9 @@ impl Service {
             match unchained(line) {
                 "systemctl stop quartermaster" => self.stop(),
                 "systemctl start quartermaster" => self.start(folder),
+                line if line.starts_with("quartermaster backup") => {
+                    folder.run(&format!("{line} --config provisioner/{}.yaml", self.name));
+                }
                 _ => drop(folder.run(&line.replace("/var/lib/quartermaster", &self.name))),
             }
         }
@@ -59,7 +62,7 @@ impl Service {
 
 fn restore(option: &str, instances: usize) {
     let [back_up, go_on, replace, end_revived, resume, empty] = [
-        "tar -czf",
+        "backup state.tar.gz",
         "removed > removed.new",
         "tar -xzf",
         "uninvite",

@@ -3,6 +3,7 @@
 //! nats-server is found or downloaded by `tools/get-nats-server`.
 #![cfg(test)]
 
+mod backup;
 mod broker;
 mod control;
 mod daemon;

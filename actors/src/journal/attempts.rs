@@ -223,6 +223,12 @@ impl AttemptHistory {
             .filter_map(|(attempt_id, stored)| Some((*attempt_id, &stored.host, stored.json.as_deref()?)))
     }
 
+    /// The numbers and hosts of the attempts that only the file has.
+    pub(super) fn all_on_disk(&self) -> Vec<(u64, Identity)> {
+        let on_disk = self.attempts.iter().filter(|(_, stored)| stored.json.is_none());
+        on_disk.map(|(attempt_id, stored)| (*attempt_id, stored.host.clone())).collect()
+    }
+
     /// The attempts of a host that are in memory, oldest first.
     #[cfg(test)]
     pub(crate) fn of(&self, host: &Identity) -> Vec<AttemptRecord> {

@@ -23,6 +23,13 @@ pub(super) fn format(path: &Path) -> Result<Option<u64>, StoreError> {
     open_database(|builder| format_of(&builder.create_with_backend(overlay)?))
 }
 
+/// Checks the integrity of a journal of any format, without changing it.
+pub fn verify_copy(file: &File) -> Result<(), StoreError> {
+    let overlay = file.try_clone().and_then(Overlay::new).map_err(StoreError::Io)?;
+    let format = open_database(|builder| format_of(&builder.create_with_backend(overlay)?))?;
+    format.map(drop).ok_or_else(|| StoreError::Corrupt("it is empty".to_owned()))
+}
+
 /// The state in a journal of the current format. Reading works on a full disk too.
 pub(super) fn contents(path: &Path, limits: HistoryLimits) -> Result<Journal, StoreError> {
     let mut journal = Journal::new(limits);
@@ -56,7 +63,10 @@ struct Changes {
 
 impl Overlay {
     fn of(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+        Self::new(File::open(path)?)
+    }
+
+    fn new(file: File) -> io::Result<Self> {
         let len = file.metadata()?.len();
         Ok(Self { file, changes: Mutex::new(Changes { len, valid_file_len: len, writes: Vec::new() }) })
     }

@@ -477,6 +477,12 @@ impl Journal {
 
     /// The whole state, to write to an empty file. Rows that are only on disk, such as facts, are not included.
     pub(super) fn all_rows(&self) -> Vec<RowChange> {
+        let values = self.values.iter();
+        let values = values.map(|(key, value)| RowChange::Value { key: key.clone(), text: value.text() });
+        values.chain(self.rows_except_values()).collect()
+    }
+
+    pub(super) fn rows_except_values(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
         for (attempt_id, open) in &self.open_attempts {
             for (number, text) in (0..).zip(&open.stored_entries) {
@@ -498,9 +504,6 @@ impl Journal {
             for (number, text) in records {
                 writes.push(RowChange::Step { host: host.clone(), number: *number, text: text.clone() });
             }
-        }
-        for (key, value) in &self.values {
-            writes.push(RowChange::Value { key: key.clone(), text: value.text() });
         }
         for (host, sealed) in &self.unwritten_facts {
             writes.push(RowChange::Facts { host: host.clone(), sealed: sealed.clone() });

@@ -10,7 +10,8 @@
 //!
 //! `journal.rs` has the state and the changes to write, without side effects. `keeper.rs` writes the changes in
 //! batches to the file in `store.rs`, and `state_dir.rs` manages the state directory. At startup, `migrate.rs`
-//! converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
+//! converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read. `image.rs` copies
+//! the state for a backup.
 //!
 //! A disk error doesn't stop provisioning. The file is *set aside* (renamed), and the journal continues in memory
 //! until all of it can be written to a new file. Meanwhile, the methods that wait for the disk return although their
@@ -24,6 +25,7 @@ pub(crate) mod attempts;
 mod details;
 mod entry;
 mod facts;
+mod image;
 mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
 mod journal;
@@ -40,19 +42,24 @@ mod unreadable;
 mod value;
 
 pub use self::attempts::ExplainedAttempt;
-pub use self::origin::MOVED_FILE;
+pub use self::origin::{MOVED_FILE, RESTORED_FILE};
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
 pub(crate) use details::{REDACTED, is_displayable_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{AttemptStarted, Clocks, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use facts::{DEPLOYMENT_KEYS, SNAPSHOT};
+pub use image::EmptyFile;
+pub(crate) use image::JournalCopy;
+pub use inspect::verify_copy;
 pub(crate) use journal::{InterruptedAttempt, Journal, RowChange};
 pub(crate) use keeper::JournalKeeper;
 pub use secrets::Seal;
-pub(crate) use state_dir::existing_key;
-pub use state_dir::{StateDirError, examine, is_in_use, read_key};
-pub(crate) use store::StoreError;
+pub use state_dir::{
+    BACKUP_SOCKET, FILE as JOURNAL_FILE, KEY_FILE, StateDirError, examine, existing_key, is_in_use,
+    is_transient_file, read_key,
+};
+pub use store::StoreError;
 pub(crate) use unreadable::UNREADABLE_CAUSE;
 
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use super::store::JournalFile;
 use super::value::StoredValue;
 use crate::model::PausedBy;
 
-const RESTORED_FILE: &str = "restored";
+pub const RESTORED_FILE: &str = "restored";
 pub const MOVED_FILE: &str = "moved";
 const PAUSED_BY: &str = "quartermaster";
 

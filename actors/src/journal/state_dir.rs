@@ -22,7 +22,7 @@ use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
 use super::{inspect, migrate, origin};
 
-pub(super) const FILE: &str = "journal.redb";
+pub const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
 const NEW_FILE: &str = "journal.redb.new";
 /// Prefix of the name of a renamed, unusable journal. The time follows.
@@ -30,7 +30,9 @@ const ASIDE_PREFIX: &str = "journal.redb.aside-";
 /// Locked by the instance that uses the directory.
 const LOCK_FILE: &str = "lock";
 /// The key that encrypts secrets in the journal.
-const KEY_FILE: &str = "journal.key";
+pub const KEY_FILE: &str = "journal.key";
+/// The socket through which a running instance provides backups.
+pub const BACKUP_SOCKET: &str = "backup.sock";
 /// Maximum number of unusable journals to keep. The oldest ones are deleted.
 const MAX_FILES_ASIDE: usize = 5;
 
@@ -293,6 +295,12 @@ pub fn is_in_use(path: &Path) -> bool {
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// Whether this is one of our files in a state directory that a backup doesn't need.
+pub fn is_transient_file(name: &str) -> bool {
+    [LOCK_FILE, NEW_FILE, BACKUP_SOCKET, origin::RESTORED_FILE, origin::MOVED_FILE].contains(&name)
+        || name.starts_with(ASIDE_PREFIX)
+}
+
 /// Options for a file that only its owner can access.
 fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
@@ -333,7 +341,7 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 }
 
 /// The key in this state directory, if it has one that we may read.
-pub(crate) fn existing_key(directory: &Path) -> Option<Seal> {
+pub fn existing_key(directory: &Path) -> Option<Seal> {
     Seal::new(&quartermaster_common::file::read_bytes(directory.join(KEY_FILE), KEY_BYTES as u64).ok()?)
 }
 

@@ -296,6 +296,19 @@ impl SnapshotKeys {
         encrypt(key, host, &self.decrypt(host, sealed)?)
     }
 
+    /// Encrypts the snapshot again with our own key, for a backup. `None` if it can't be opened.
+    pub(crate) fn with_own_key(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+        encrypt(self.own.as_ref()?, host, &self.decrypt(host, sealed)?)
+    }
+
+    /// Like [`Self::with_own_key`], for the result of [`Self::seal_part`].
+    pub(crate) fn part_with_own_key(&self, label: &str, sealed: &str) -> Option<String> {
+        Some(
+            STANDARD_NO_PAD
+                .encode(self.own.as_ref()?.encrypt_bytes(label, &self.decrypt_part(label, sealed)?)?),
+        )
+    }
+
     /// Encrypts another part of a server's record, which can only be decrypted with the same `label`.
     pub(crate) fn seal_part(&self, label: &str, part: &impl Serialize) -> Option<String> {
         Some(STANDARD_NO_PAD.encode(self.storage_key()?.encrypt_bytes(label, &compress(part)?)?))
@@ -303,11 +316,15 @@ impl SnapshotKeys {
 
     /// Decrypts the result of `seal_part`. `None` if it is too large or damaged, or no key fits.
     pub(crate) fn open_part<T: DeserializeOwned>(&self, label: &str, sealed: &str) -> Option<T> {
+        decompress(&self.decrypt_part(label, sealed)?)
+    }
+
+    fn decrypt_part(&self, label: &str, sealed: &str) -> Option<Zeroizing<Vec<u8>>> {
         if sealed.len() > MAX_SEALED {
             return None;
         }
         let encrypted = STANDARD_NO_PAD.decode(sealed).ok()?;
-        decompress(&self.all().find_map(|key| key.decrypt_bytes(label, &encrypted))?)
+        self.all().find_map(|key| key.decrypt_bytes(label, &encrypted))
     }
 
     /// All keys to try for decryption, with the likeliest first.

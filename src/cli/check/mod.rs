@@ -9,7 +9,7 @@ pub(crate) mod copy;
 mod examine;
 pub(crate) mod render;
 mod rules;
-mod service;
+pub(crate) mod service;
 pub(crate) mod steps;
 mod wrapper;
 

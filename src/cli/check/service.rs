@@ -40,7 +40,7 @@ const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
 /// The user and environment with which a configuration is checked.
 #[derive(Debug)]
-pub(super) struct InstalledService {
+pub(crate) struct InstalledService {
     pub account: UnixAccount,
     pub capabilities: CapabilitySet,
     /// The environment variables that affect the configuration.
@@ -51,7 +51,7 @@ pub(super) struct InstalledService {
 
 impl InstalledService {
     /// The service installed on this machine. `None` if there is neither a unit nor the packaged user.
-    pub(super) fn installed() -> Result<Option<Self>, AccountError> {
+    pub(crate) fn installed() -> Result<Option<Self>, AccountError> {
         let unit = unit_properties();
         let get = |name: &str| unit.get(name).map(String::as_str).filter(|value| !value.is_empty());
 

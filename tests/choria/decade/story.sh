@@ -146,7 +146,7 @@ rotate_token() {
 }
 
 backup() {
-  manual production 'tar -czf'
+  manual production 'backup state.tar.gz'
   eventually instances_work 3
   manual production 'removed > removed.new'
 }

@@ -87,8 +87,19 @@ set_up_alerts() {
 }
 
 back_up() {
-  follow production 'tar -czf'
-  eventually quartermaster status
+  local process
+  process=$(systemctl show quartermaster --value --property=MainPID)
+  follow production 'backup state.tar.gz'
+  test "$(systemctl show quartermaster --value --property=MainPID)" = "$process"
+  test "$(stat -c '%U %a' state.tar.gz)" = 'root 600'
+  test -z "$(find /var/lib/quartermaster/ ! -user quartermaster)"
+
+  # The command also works outside of the site directory, and for the service's user, as in a container.
+  (cd / && setpriv --reuid quartermaster --regid quartermaster --clear-groups quartermaster backup -) >/srv/piped
+  tar -tzf /srv/piped ./journal.redb
+  if setpriv --reuid 65534 --regid 65534 --clear-groups quartermaster backup - >/srv/piped; then return 1; fi
+  test ! -s /srv/piped
+
   follow production 'removed > removed.new'
   eventually is_good
 }

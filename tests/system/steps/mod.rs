@@ -4,7 +4,7 @@ mod builtin;
 mod explained;
 mod facts;
 mod secret;
-mod site;
+pub mod site;
 mod undecided;
 mod waiting;
 

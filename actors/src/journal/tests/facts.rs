@@ -5,19 +5,19 @@ use quartermaster_proto::choria::identity::Identity;
 
 use crate::journal::{AttemptRecord, HistoryLimits, JournalHandle, ServerDetails};
 
-fn host(name: &str) -> Identity {
+pub(super) fn host(name: &str) -> Identity {
     Identity::parse(name).unwrap()
 }
 
 /// Does the work of the journal's actor.
-fn commit(journal: &JournalHandle) {
+pub(super) fn commit(journal: &JournalHandle) {
     let state = &mut *journal.lock();
     let writes = std::mem::take(&mut state.queue);
     state.file.as_ref().unwrap().write(&writes).unwrap();
     state.journal.release_written_rows(&writes);
 }
 
-fn with_facts(home: &std::path::Path, names: &[&str]) -> JournalHandle {
+pub(super) fn with_facts(home: &std::path::Path, names: &[&str]) -> JournalHandle {
     let (journal, _) = JournalHandle::open(home, HistoryLimits::STANDARD, 0).unwrap();
     for name in names {
         journal.put(format!("snapshot.{name}"), &"sealed");

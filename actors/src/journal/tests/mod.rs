@@ -3,6 +3,7 @@ mod facts;
 mod files;
 mod formats;
 mod history;
+mod image;
 mod interruptions;
 mod origin;
 mod unreadable;

@@ -11,6 +11,7 @@
 //! 3. [`ServerStore::adopt`] puts it into memory. A record from another instance only passes this layer.
 
 pub(crate) mod admission;
+mod backup;
 pub(crate) mod bucket;
 mod damage;
 mod guard;

@@ -48,6 +48,17 @@ impl ServerStore {
         record
     }
 
+    /// Like [`Self::sealed`], with the journal's key, which is the only one that a backup has.
+    pub(super) fn sealed_with_own_key(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
+        let mut record = self.sealed(host, record);
+        if let Some((keys, sealed)) = self.keys().zip(record.sealed.as_ref())
+            && let Some(converted) = keys.part_with_own_key(&label(host, &record), sealed)
+        {
+            record.sealed = Some(converted);
+        }
+        record
+    }
+
     /// The record with its private part decrypted. If we lack the key, the ciphertext stays in the record.
     pub(crate) fn decrypt_private_part(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         if let Some((keys, sealed)) = self.keys().zip(record.sealed.as_ref())
