@@ -8,7 +8,7 @@ use quartermaster_test_support::manual::code_blocks;
 use super::{Folder, RULES, fails, has};
 use crate::first_server::five_commands;
 use crate::slow::rotation::network::{CERTIFICATES, Network, TOKENS};
-use crate::support::folder::block;
+use crate::support::folder::{block, unchained};
 
 const HOSTS: &str = "provisioner/hosts.csv";
 const START_EAST: &str = "choria broker run --config networks/east/broker/broker.conf";
@@ -57,6 +57,53 @@ fn add_east(kind: &str) -> Network {
     network
 }
 
+fn change_east_only(network: &mut Network) {
+    let folder = &mut network.folder;
+    let configuration =
+        |folder: &Folder, server| folder.text(&format!("servers/{server}.example.net/server.conf"));
+    let west = configuration(folder, "web1");
+
+    folder.change(RULES, "configuration: {", "configuration: {registerinterval: 600, ");
+    folder.answer("hosts --outdated --select network=east", |page| page["total"] == 1);
+    has(&folder.run("quartermaster diff --select network=east"), "600");
+
+    folder.replacements.extend([("row.site", "row.region".to_owned()), ("rome", "east".to_owned())]);
+    folder.run(&block("diff", "--select row.site!=rome"));
+    has(&configuration(folder, "web2"), "registerinterval=600\n");
+    assert_eq!(configuration(folder, "web1"), west);
+    both_answer(network);
+}
+
+/// The records that only the backup has show that it was restored: web2 is switched off.
+fn restore(network: &mut Network) {
+    let record = |network: &Network| {
+        let host =
+            network.folder.answer("host web2.example.net", |host| host["now"]["credential"].is_object());
+        (host["now"]["network"].clone(), host["now"]["credential"]["expires"].clone())
+    };
+    let before = record(network);
+    network.folder.run(&block("production", "quartermaster backup"));
+
+    network.switch_off("web2");
+    network.switch_off("instance");
+    network.folder.run("rm -r provisioner/state");
+    network.folder.replacements.push(("/var/lib/quartermaster", "provisioner/state".to_owned()));
+    for line in block("production", "tar -xzf state.tar.gz").lines() {
+        match unchained(line) {
+            "systemctl stop quartermaster" => {}
+            "systemctl start quartermaster" => network.restart_instance(),
+            command => drop(network.folder.run(command)),
+        }
+    }
+    network.folder.answer("status", |status| status["ready"]["role"] == "paused");
+    assert_eq!(record(network), before);
+
+    network.boot("web2");
+    both_answer(network);
+    network.folder.run(&block("production", "--expiry-unknown"));
+    both_answer(network);
+}
+
 /// Each phase waits for the broker of `east`, if that has new files.
 fn rotate_ca(network: &mut Network, kind: &str) {
     network.rotate("ca");
@@ -100,7 +147,9 @@ fn remove_east(network: &mut Network) {
 
 fn two_regions(kind: &str) {
     let mut network = add_east(kind);
+    change_east_only(&mut network);
     rotate_ca(&mut network, kind);
+    restore(&mut network);
     remove_east(&mut network);
 }
 
