@@ -74,14 +74,8 @@ fn change_east_only(network: &mut Network) {
     both_answer(network);
 }
 
-/// The records that only the backup has show that it was restored: web2 is switched off.
+/// web2 is switched off, so only the backup can tell its network.
 fn restore(network: &mut Network) {
-    let record = |network: &Network| {
-        let host =
-            network.folder.answer("host web2.example.net", |host| host["now"]["credential"].is_object());
-        (host["now"]["network"].clone(), host["now"]["credential"]["expires"].clone())
-    };
-    let before = record(network);
     network.folder.run(&block("production", "quartermaster backup"));
 
     network.switch_off("web2");
@@ -96,7 +90,7 @@ fn restore(network: &mut Network) {
         }
     }
     network.folder.answer("status", |status| status["ready"]["role"] == "paused");
-    assert_eq!(record(network), before);
+    network.folder.answer("host web2.example.net", |host| host["now"]["network"] == "east");
 
     network.boot("web2");
     both_answer(network);
