@@ -1,7 +1,9 @@
-//! Tests `quartermaster site`. Only `running` and `git` start brokers and servers.
+//! Tests `quartermaster site`. Only `running`, `regions` and `git` start brokers and servers.
 mod adopt;
 mod files;
 mod git;
+mod networks;
+mod regions;
 mod running;
 
 use base64::Engine as _;
