@@ -16,8 +16,11 @@ use super::files::unusable;
 use super::{Description, Files, SiteError};
 
 pub(super) const STATE: &str = ".site/state.json";
-/// The version of all stored files of a site.
+/// The version of the stored files of a site.
 const FORMAT: u32 = 1;
+/// That of the state of a site whose secrets have their own files. 0.6.0 must refuse it, because it would write them
+/// into provisioner.yaml, which may be committed.
+const FORMAT_WITH_SECRET_FILES: u32 = 2;
 
 /// What the configuration files have to agree on.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -99,6 +102,10 @@ impl StoredSite {
         load(files, STATE)
     }
 
+    pub(super) fn encode(&self, has_secret_files: bool) -> Zeroizing<String> {
+        encode_as(if has_secret_files { FORMAT_WITH_SECRET_FILES } else { FORMAT }, self)
+    }
+
     pub(super) fn description(&self, files: &Files) -> Result<Description, SiteError> {
         Description::parse(&self.applied).map_err(|why| unusable(&files.path(STATE), why))
     }
@@ -111,8 +118,12 @@ struct Versioned<T> {
 }
 
 pub(super) fn encode(content: &impl Serialize) -> Zeroizing<String> {
+    encode_as(FORMAT, content)
+}
+
+fn encode_as(format: u32, content: &impl Serialize) -> Zeroizing<String> {
     // Can't fail: all map keys are strings.
-    Zeroizing::new(serde_json::to_string_pretty(&Versioned { format: FORMAT, content }).unwrap_or_default())
+    Zeroizing::new(serde_json::to_string_pretty(&Versioned { format, content }).unwrap_or_default())
 }
 
 /// Reads what [`encode`] has written.
@@ -128,7 +139,7 @@ pub(super) fn load<T: DeserializeOwned>(files: &Files, name: &str) -> Result<Opt
 
     // The version is read first, so that a newer format isn't reported as damage.
     let header: Versioned<Option<serde::de::IgnoredAny>> = serde_json::from_str(&text).map_err(damaged)?;
-    if header.format > FORMAT {
+    if header.format > FORMAT_WITH_SECRET_FILES {
         return Err(unusable(
             &files.path(name),
             "a newer version of Quartermaster wrote it; use that version",

@@ -202,7 +202,7 @@ impl Site {
         self.files.put_public(DESCRIPTION, text);
 
         let stored = StoredSite { applied, shared: self.shared.clone(), history: self.history.clone() };
-        self.files.put_secret(STATE, state::encode(&stored));
+        self.files.put_secret(STATE, stored.encode(self.has_secret_files()));
         Ok(())
     }
 }

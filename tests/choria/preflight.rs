@@ -185,7 +185,7 @@ fn other_token_is_refused_as_predicted() {
     let _machines = site.serve(&["web1"]);
 
     site.stop_instance();
-    site.folder.run("sed -i 's/^token: .*/token: another/' provisioner/provisioner.yaml");
+    site.folder.run("echo another > provisioner/provisioning.token");
     site.start_instance();
 
     assert_eq!(site.diff(""), json!([["would_fail", "other_token", ["web1.example.net"]]]));

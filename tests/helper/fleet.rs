@@ -68,17 +68,19 @@ fn references_have_the_names_of_each_kind() {
 }
 
 #[test]
-fn generated_rules_follow_admins_without_an_edit() {
+fn generated_rules_follow_operators_without_an_edit() {
     let deployment = Deployment::new("");
     let rules = || fs::read_to_string(deployment.0.path().join("provisioner/rules.yaml")).unwrap();
     let before = rules();
 
-    let (code, report) = deployment.run("site set admins=ann,bob");
+    let (code, report) = deployment.run("site set admins=ann,bob readers=cat");
     assert!(code == 0 && !report.contains("No action policy"), "{report}");
     assert_eq!(rules(), before);
     assert_eq!(
         deployment.response()["action_policies"]["default.policy"],
-        "policy default deny\nallow\tchoria=quartermaster\tinventory\t*\t*\nallow\tchoria=ann choria=bob\t*\t*\t*\n"
+        "policy default deny\nallow\tchoria=quartermaster\tinventory\t*\t*\n\
+         allow\tchoria=cat\tping inventory get_fact get_facts agent_inventory collective_info daemon_stats\t*\t*\n\
+         allow\tchoria=ann choria=bob\t*\t*\t*\n"
     );
 }
 

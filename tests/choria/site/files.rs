@@ -112,7 +112,7 @@ fn wrong_changes_write_nothing() {
     refuses(&folder, "add reader r", "Copy it back");
     folder.change("site.yaml", "readers: []", "");
     refuses(&folder, "apply", "`readers` is missing");
-    folder.change(".site/state.json", "\"format\": 1", "\"format\": 2");
+    folder.change(".site/state.json", "\"format\": 2", "\"format\": 3");
     refuses(&folder, "apply", "a newer version");
     folder.run("rm -r .site");
     refuses(&folder, "apply", ".site is missing");

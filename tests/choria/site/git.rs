@@ -75,7 +75,8 @@ fn repository_has_no_secret_and_clone_needs_none() {
             folder.run("quartermaster site add reader guest viewer; quartermaster site add admin oncall");
         has(&report, "quartermaster reprovision --outdated");
         assert_eq!(folder.run("git status --short"), " M site.yaml\n");
-        folder.run("quartermaster init --renew");
+        folder
+            .run("quartermaster site add network east --broker east.example.net; quartermaster init --renew");
         assert_no_secret_in_history(&folder);
 
         // The files name the site directory, so hide its keys from the clone.
@@ -152,6 +153,7 @@ fn earlier_site_moves_its_secrets_on_request() {
         let folder = super::adopt::released(name);
         folder
             .run("quartermaster site apply; quartermaster site add reader guest; quartermaster init --renew");
+        has(&folder.text(".site/state.json"), "\"format\": 1");
         let secrets = folder
             .run(&format!(r#"sed -nE 's/^(token|broker_provisioning_password): "(.*)"/\2/p' {CONFIG}"#));
         assert_eq!(secrets.lines().count(), 2);
@@ -163,10 +165,37 @@ fn earlier_site_moves_its_secrets_on_request() {
 
         assert_eq!(folder.run("cat provisioner/provisioning.token provisioner/broker.password"), secrets);
         assert_eq!(folder.run(others), before);
+        has(&folder.text(".site/state.json"), "\"format\": 2");
         has(&folder.run("quartermaster site apply; quartermaster check"), "All files match");
         folder.run("git init --quiet; git config user.name Ann; git config user.email ann@example.net");
         assert_no_secret_in_history(&folder);
     }
+}
+
+#[test]
+fn earlier_site_rotates_its_token_in_place() {
+    let folder = super::adopt::released("tokens");
+    let old = folder.run(&format!("sed -n 's/^token: //p' {CONFIG}"));
+
+    folder.run("quartermaster site apply; quartermaster rotate token");
+
+    has(&folder.text(CONFIG), &format!("\nprevious_token: {old}jwt_verify_token: true\n"));
+    assert!(!folder.file("provisioner/provisioning.token").exists());
+}
+
+#[test]
+fn stored_site_with_secret_files_opens() {
+    let folder = Folder::new();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrades/stored/next/secret-files.tar.gz");
+    folder.run(&format!("tar -xzf '{archive}' --no-same-owner"));
+    let secrets = "cat provisioner/provisioning.token provisioner/broker.password";
+    let before = folder.run(secrets);
+
+    folder.run("rm provisioner/provisioning.token provisioner/broker.password");
+    folder.run("quartermaster site apply --missing provisioner/provisioning.token --missing provisioner/broker.password");
+
+    assert_eq!(folder.run(secrets), before);
+    has(&folder.text(CONFIG), "\ntoken_file: provisioning.token\n");
 }
 
 #[test]

@@ -72,10 +72,8 @@ fn operators(option: &str, collective: &str) {
     }
     update_servers(&folder);
     folder.run("mv clients laptops");
-    let secrets = format!(
-        "grep -E '^token|password' {CONFIG} | cut -d '\"' -f 2; grep -hE '.{{64}}' provisioner/signer.[sk]e*"
-    );
-    for secret in folder.run(&secrets).lines() {
+    let secrets = "cd provisioner; cat provisioning.token broker.password; grep -hE '.{64}' signer.[sk]e*";
+    for secret in folder.run(secrets).lines() {
         lacks(&folder.run("cat laptops/*/*"), secret);
     }
 

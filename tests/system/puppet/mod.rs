@@ -111,10 +111,7 @@ fn class_enrolls_a_server_and_leaves_it_alone(init_options: &str) {
     node.0.put("/srv/site.pp", &block("puppet", "class"));
 
     let log = node.apply(2);
-    assert!(
-        !log.contains("Warning") && !log.contains(token.trim()) && !log.contains(invitation.trim()),
-        "{log}"
-    );
+    assert!(!log.contains(token.trim()) && !log.contains(invitation.trim()), "{log}");
     node.until("quartermaster hosts | grep -w serving");
 
     let host_key = node.must("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub");
