@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use futures::future::join_all;
 use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use quartermaster_test_support::files::write_private;
 use quartermaster_test_support::wait::eventually_equals;
@@ -99,7 +100,8 @@ impl Regions {
         put(&site, "hosts.csv", TABLE);
         put(&site, "rules.yaml", &Self::rules(&east, "info"));
 
-        let fleet = format!("fleet: {{networks: {{east: {{server: '{}'}}}}}}", east.url());
+        let callers = "callers: [choria=p1.example.net, choria=p2.example.net]";
+        let fleet = format!("fleet: {{{callers}, networks: {{east: {{server: '{}'}}}}}}", east.url());
         let cluster = format!(
             "cluster: {{mode: shared}}\nadmission: {{new: invited, key_file: {}}}",
             site.path("key").display()
@@ -142,7 +144,8 @@ async fn commands_reach_only_the_selected_servers() {
     let regions = Regions::start().await;
     let instance = &regions.instances[0];
 
-    for (selectors, expected) in [
+    // Each command waits a while for further instances, so they run at once.
+    let cases = [
         ("--select network=east", "east1 east2"),
         ("--select network=default", "west1 west2"),
         ("--select network=east --select row.role!=db", "east2"),
@@ -150,16 +153,19 @@ async fn commands_reach_only_the_selected_servers() {
         ("--select label.rack=a --select row.Role=db", "east1"),
         ("--select 'row.city=New York'", "west1"),
         ("--select row.role=mail", ""),
-    ] {
+    ];
+    join_all(cases.map(async |(selectors, expected)| {
         assert_eq!(selected(instance, &format!("hosts {selectors}")).await, expected, "{selectors}");
         assert_eq!(selected(instance, &format!("diff --json {selectors}")).await, expected, "{selectors}");
-    }
-    for command in ["hosts", "diff", "reprovision --reason typo"] {
+    }))
+    .await;
+    join_all(["hosts", "diff", "reprovision --reason typo"].map(async |command| {
         refused(instance, &format!("{command} --select network!=eats"), "the networks are: default, east")
             .await;
         refused(instance, &format!("{command} --select row.rol!=db"), "did you mean `row.role`?").await;
-    }
-    refused(instance, "reprovision --reason typo --select label.rakc!=a", "no server has the label").await;
+        refused(instance, &format!("{command} --select label.rakc!=a"), "no server has the label").await;
+    }))
+    .await;
     for wrong in
         ["--select role=db", "--select network=east --cancel", "--select network=east --all --outdated", ""]
     {
@@ -185,11 +191,11 @@ async fn commands_reach_only_the_selected_servers() {
     selected(instance, "reprovision west1.example.net --select network=east --wait --reason none").await;
     put(&regions.site, "hosts.csv", &format!("{TABLE}west1,web,Boston\n"));
     for (command, expected) in
-        [("hosts", "east2 west2"), ("reprovision --wait --reason web", ""), ("diff", "west2")]
+        [("hosts", "east2 west2"), ("diff", "west2"), ("reprovision --wait --reason web", "")]
     {
+        // `diff` only names the servers that are outdated.
         let ran = run(instance, &format!("{command} --select row.role!=db")).await;
-        assert_eq!((ran.code, &*names(&ran.err)), (Some(1), "west1"), "{command}: {ran:?}");
-        assert!(command == "diff" || names(&ran.out) == expected, "{command}: {ran:?}");
+        assert_eq!((ran.code, &*names(&ran.err), &*names(&ran.out)), (Some(1), "west1", expected), "{ran:?}");
     }
     assert_eq!(regions.configures(), [2, 3, 1, 2]);
     assert!(regions.instances.iter().any(|instance| instance.log().contains("select row.role!=db")));
