@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
 use quartermaster_actors::model::{PreflightGroup, PreflightReason, SelectedServers};
-use quartermaster_actors::preflight::ConfirmedDestinations;
+use quartermaster_actors::preflight::{ConfirmedDestinations, CredentialTerm};
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use super::operation::{Operation, bad_input};
 use super::selectors::{Audience, parse_selectors};
 use super::{ApiContext, ApiError, UnreadableRows};
 
-/// The twin of `diff` that may select by column.
+/// The twin of `diff` that may select by column, and has the diffs of policies.
 pub(crate) const ADMIN_DIFF: &str = "admin_diff";
 /// The time that one request may spend on preflight checks.
 pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
@@ -54,7 +54,8 @@ const WITHOUT_DRY_RUNS: (PreflightReason, &str) = (
 
 pub(super) fn operations() -> [Operation; 3] {
     let of_diff = "Show configuration drift, and where reprovisioning would fail";
-    let of_admin_diff = "Show configuration drift, also by columns of the inventory";
+    let of_admin_diff =
+        "Show configuration drift with the diffs of policies, also by columns of the inventory";
     let of_snapshots = "Return the encrypted facts of servers, for `diff --rules` and `helper test`";
     [
         Operation::query("diff", of_diff, &["/diff"], |api, request| diff(api, request, Audience::Readers)),
@@ -153,6 +154,10 @@ pub(crate) struct HostSnapshot {
     /// The host's facts and the configuration it received, encrypted. Null if the instance does not have them.
     #[schema(value_type = Option<String>)]
     pub snapshot: Option<SealedSnapshot>,
+    /// The times `began` and `expires` of its credentials, in Unix seconds. Missing if that is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub term: Option<CredentialTerm>,
     /// The host key binding of the name.
     #[schema(value_type = Object)]
     pub binding: NameBinding,
@@ -272,10 +277,14 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest, audience: Audience) ->
     hosts.truncate(checked_count);
 
     // Halve the page until it fits into a message.
-    let mut groups = tracker.forecaster.groups(&hosts, usize::MAX);
+    let groups_of = |hosts: &[Identity]| match audience {
+        Audience::Readers => tracker.forecaster.groups(hosts, usize::MAX),
+        Audience::Admins => tracker.forecaster.groups_for_admins(hosts, usize::MAX),
+    };
+    let mut groups = groups_of(&hosts);
     while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
         hosts.truncate(hosts.len() / 2);
-        groups = tracker.forecaster.groups(&hosts, usize::MAX);
+        groups = groups_of(&hosts);
     }
 
     let mut warnings = [(api.warnings)(), api.tracker.forecaster.policy_warnings(&hosts)].concat();
@@ -304,6 +313,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
+        term: api.tracker.forecaster.credential_term(name),
         binding: api.tracker.store.admissions().map_or_default(|admissions| admissions.binding(name)),
     };
     let mut page = SnapshotsPage {

@@ -249,8 +249,13 @@ impl LiveView {
             Self::Outdated(selectors) => {
                 let tracker = &state.api.tracker;
                 let selected = select_configured(&state.api, selectors, admin).await?;
+                let groups = if admin {
+                    tracker.forecaster.groups_for_admins(&selected.hosts, NAMES_PER_GROUP)
+                } else {
+                    tracker.forecaster.groups(&selected.hosts, NAMES_PER_GROUP)
+                };
                 pages::outdated_parts(
-                    tracker.forecaster.groups(&selected.hosts, NAMES_PER_GROUP),
+                    groups,
                     selectors,
                     UnreadableRows::of(&selected).as_ref(),
                     tracker.forecaster.summary().not_checked,

@@ -10,7 +10,7 @@ use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{FailureReason, NetworkProblem};
 use quartermaster_actors::servers::{ServerTracker, TrackerSettings};
-use quartermaster_actors::snapshot::SnapshotKeys;
+use quartermaster_actors::snapshot::{ServerSnapshot, SnapshotKeys};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_test_support::samples;
@@ -90,6 +90,17 @@ fn reasons_snapshots_and_requests_are_kept() {
     let progress = tracker.renewal.progress(record["request"]["at"].as_i64().unwrap());
     assert_eq!(progress.retired, 1);
     assert_eq!(progress.waiting + progress.stuck.len(), 1);
+}
+
+#[test]
+fn texts_of_policies_are_kept() {
+    let sample = quartermaster_test_support::repository().join("tests/upgrades/stored/next/sent.json");
+    let sent: Value = serde_json::from_str(&std::fs::read_to_string(sample).unwrap()).unwrap();
+    let mut stored = json!(ServerSnapshot::default());
+    stored["sent"] = sent.clone();
+
+    let snapshot: ServerSnapshot = serde_json::from_str(&stored.to_string()).unwrap();
+    assert_eq!(json!(snapshot)["sent"], sent);
 }
 
 /// The expected values are those in the description of the sample. This instance declares no networks.

@@ -32,7 +32,7 @@ use super::SiteSteps;
 use super::attempt::{Attempt, AttemptStop};
 use super::step_port::ServerStepPort;
 use super::step_roots::helper_variable;
-use crate::journal::is_displayable_setting;
+use crate::model::redaction::is_displayable_setting;
 use crate::model::{AttemptError, AttemptOutcome, Step};
 use crate::rules::rewrite_cells_in_step;
 

@@ -14,52 +14,20 @@ use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
+use zeroize::Zeroizing;
 
 use super::value::StoredValue;
 use super::{Journal, JournalHandle};
+use crate::model::redaction::{REDACTED, is_displayable_setting, is_secret_name, looks_secret};
 
 /// The prefix of the keys among the journal's values. The server's name follows.
 const KEY_PREFIX: &str = "details.";
-pub(crate) const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
 const MAX_LIST_BYTES: usize = 8 << 10;
 const MAX_TEXT_CHARS: usize = 200;
 /// The details of all servers are cut to this size, in bytes, whenever a further [`CHECK_EVERY_BYTES`] were written.
 const MAX_TOTAL_BYTES: usize = 28 << 20;
 const CHECK_EVERY_BYTES: usize = 4 << 20;
-/// Facts whose name contains one of these are redacted.
-const SECRET_WORDS: [&str; 11] = [
-    "pass",
-    "pwd",
-    "secret",
-    "token",
-    "key",
-    "credential",
-    "private",
-    "seed",
-    "auth",
-    "userdata",
-    "customdata",
-];
-/// The settings of Choria whose values are shown. Any other could be a secret.
-const DISPLAYABLE_SETTINGS: [&str; 16] = [
-    "identity",
-    "collectives",
-    "main_collective",
-    "loglevel",
-    "logfile",
-    "rpcauthorization",
-    "rpcauthprovider",
-    "rpcaudit",
-    "plugin.yaml",
-    "plugin.choria.middleware_hosts",
-    "plugin.choria.srv_domain",
-    "plugin.choria.use_srv",
-    "plugin.choria.server.provision",
-    "plugin.security.provider",
-    "plugin.security.issuer.names",
-    "plugin.security.choria.token_file",
-];
 
 /// What a host has reported and what it was sent. Secrets read `[redacted]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -158,32 +126,12 @@ impl ServerDetails {
         let settings: BTreeMap<String, &serde_json::value::RawValue> =
             serde_json::from_str(&input.config).unwrap_or_default();
         for (name, value) in settings {
-            let is_displayable = DISPLAYABLE_SETTINGS.contains(&name.as_str());
-            let shown = if is_displayable { serde_json::from_str::<String>(value.get()).ok() } else { None };
-            add(&mut sent, &mut room, &name, shown.as_deref().unwrap_or(REDACTED));
+            let value = serde_json::from_str::<String>(value.get()).ok().map(Zeroizing::new);
+            let shown = value.as_deref().filter(|value| is_displayable_setting(&name, value));
+            add(&mut sent, &mut room, &name, shown.map_or(REDACTED, String::as_str));
         }
         sent
     }
-}
-
-fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase().replace(['-', '_'], "");
-    SECRET_WORDS.iter().any(|word| name.contains(word))
-}
-
-/// Whether a value looks like a private key, a JWT, a URL with credentials or `password=…`.
-fn looks_secret(text: &str) -> bool {
-    let has_credentials =
-        text.split_once('@').is_some_and(|(before, after)| before.contains(':') || after.contains(':'));
-    let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
-    // A JWT begins with `eyJ`, which is Base64 for the start of a JSON object.
-    has_credentials || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
-}
-
-/// Whether operators may see this value of one of Choria's settings.
-pub(crate) fn is_displayable_setting(name: &str, value: &str) -> bool {
-    // A token may precede the address of a broker.
-    DISPLAYABLE_SETTINGS.contains(&name) && !looks_secret(value) && !value.contains('@')
 }
 
 /// Adds an entry if there is room, and redacts its value if that looks secret.

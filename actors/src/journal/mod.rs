@@ -43,7 +43,6 @@ pub use self::attempts::ExplainedAttempt;
 pub use self::origin::MOVED_FILE;
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
-pub(crate) use details::{REDACTED, is_displayable_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{AttemptStarted, Clocks, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use facts::{DEPLOYMENT_KEYS, SNAPSHOT};

@@ -4,6 +4,9 @@
 //! A preflight check collects its raw results in `PreflightChecks`. `renewal/assessment` turns those into the
 //! `RenewalCondition` values that the command line, the API and the web UI show.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -194,6 +197,8 @@ pub(crate) struct PreflightChecks {
     pub has_limited_rollback: bool,
     /// Warnings about the policies that the server would get.
     pub warnings: Vec<String>,
+    /// The unified diff of each changed policy, by the name of its change. Only admins may see them.
+    pub policy_diffs: BTreeMap<String, Arc<str>>,
     /// Set if the configuration is refused only because it would take the server out of our reach.
     pub departure: Option<Departure>,
     /// Set if the inventory lookup failed because of an outage.

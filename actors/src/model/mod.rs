@@ -16,6 +16,7 @@ mod pause;
 mod peer_deadlines;
 pub(crate) mod preflight;
 pub(crate) mod reason;
+pub(crate) mod redaction;
 mod result;
 mod selector;
 pub(crate) mod shutdowns;

@@ -407,11 +407,18 @@ pub struct PartChange {
 
 impl PartChange {
     pub(crate) const VERSION: &str = "(version)";
+    pub(crate) const LIFETIME: &str = "(lifetime)";
     const STATE: &str = "(state)";
 
-    /// Whether the change is part of the server's configuration. False for a Choria upgrade and for a shutdown.
+    /// Whether the change is part of the server's configuration. False for a Choria upgrade, a shutdown and the
+    /// lifetime of credentials.
     pub(crate) fn is_configuration_change(&self) -> bool {
-        ![Self::VERSION, Self::STATE].contains(&self.name.as_str())
+        ![Self::VERSION, Self::STATE, Self::LIFETIME].contains(&self.name.as_str())
+    }
+
+    /// A policy's part is named after its file, such as `(rpcutil.policy)` or `(default.rego)`.
+    pub(crate) fn is_policy(&self) -> bool {
+        self.name.starts_with('(') && self.name.contains('.')
     }
 
     pub(crate) fn shutdown() -> Self {
@@ -430,6 +437,7 @@ impl fmt::Display for PartChange {
             // A secret value is redacted on both sides.
             (Some(from), Some(to)) if from == to => write!(f, "{name}: changed"),
             (Some(from), Some(to)) => write!(f, "{name}: {from} → {to}"),
+            (None, Some(_)) if self.is_policy() => write!(f, "{name}: added"),
             (None, Some(to)) => write!(f, "{name}: added as {to}"),
             (_, None) => write!(f, "{name}: removed"),
         }
@@ -451,6 +459,9 @@ pub struct PreflightResult {
     pub(crate) name_at: Vec<usize>,
     /// The known differences. A host that has some is out of date, whatever the result.
     pub changes: Vec<PartChange>,
+    /// The unified diff of each changed policy, by its name in `changes`. Only in responses to admins.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub policy_diffs: BTreeMap<String, String>,
     #[serde(skip)]
     pub(crate) checks: PreflightChecks,
 }
@@ -471,6 +482,7 @@ impl PreflightResult {
             detail: detail.unwrap_or_default(),
             name_at: Vec::new(),
             changes,
+            policy_diffs: BTreeMap::new(),
             checks: PreflightChecks::default(),
         }
     }
@@ -568,6 +580,19 @@ impl PreflightResult {
         )
     }
 
+    /// The result as an admin sees it.
+    #[must_use]
+    pub fn with_policy_diffs(mut self) -> Self {
+        let changed =
+            self.changes.iter().filter_map(|change| self.checks.policy_diffs.get_key_value(&change.name));
+        self.policy_diffs = changed.map(|(name, diff)| (name.clone(), diff.to_string())).collect();
+        self
+    }
+
+    pub fn changes_policy(&self) -> bool {
+        self.changes.iter().any(PartChange::is_policy)
+    }
+
     pub fn shuts_down(&self) -> bool {
         self.changes == [PartChange::shutdown()]
     }
@@ -586,13 +611,17 @@ impl PreflightResult {
         !self.changes.is_empty()
     }
 
-    /// The reason and each change.
+    /// The reason and each change. The lines of a policy's diff follow its change, and are indented.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if self.reason.is_some() {
             lines.push(self.detail.clone());
         }
-        lines.extend(self.changes.iter().map(PartChange::to_string));
+        for change in &self.changes {
+            lines.push(change.to_string());
+            let diff = self.policy_diffs.get(&change.name).map_or("", String::as_str);
+            lines.extend(diff.split_terminator('\n').map(|line| format!("  {line}")));
+        }
         lines
     }
 }

@@ -35,7 +35,7 @@ use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
 pub use self::forecast::departures::ConfirmedDestinations;
-pub use self::forecast::port::{PreflightInput, PreflightPort};
+pub use self::forecast::port::{CredentialTerm, PreflightInput, PreflightPort};
 pub use self::forecast::selection::ROW_LOOKUPS_WITHIN;
 pub use self::programs::ExternalPrograms;
 pub use self::rows::RowSelection;

@@ -75,7 +75,7 @@ impl<'a> RowSelection<'a> {
     }
 
     /// What the lookup key is computed from. `None` if a part that it reads is not known.
-    fn key_input(&self, PreflightInput { host, snapshot }: &PreflightInput) -> Option<HelperInput> {
+    fn key_input(&self, PreflightInput { host, snapshot, .. }: &PreflightInput) -> Option<HelperInput> {
         let references = self.reader.key_references();
         let reads_machine = references.iter().any(|reference| reference.below("machine").is_some());
         let reads_report = references.iter().any(|reference| {

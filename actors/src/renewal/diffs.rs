@@ -35,7 +35,7 @@ pub(crate) struct ReplyDiff {
 }
 
 impl ReplyDiff {
-    /// Summarizes the parts that differ. A Choria upgrade and a shutdown are left out.
+    /// Summarizes the parts that differ. A Choria upgrade, a shutdown and a shorter lifetime are left out.
     pub(crate) fn of(changes: &[PartChange]) -> Self {
         let parts = changes.iter().filter(|change| change.is_configuration_change());
         let names: Vec<_> = parts.clone().map(|change| change.name.as_str()).collect();

@@ -12,7 +12,8 @@ use quartermaster_common::suggest::find_misspelled;
 use quartermaster_kit::provider::Value;
 use quartermaster_providers::steps::StepTemplate;
 
-const CHORIA_SETTINGS: &str = include_str!("choria-settings.txt");
+use crate::model::redaction::CHORIA_SETTINGS;
+
 pub(super) const BRACES_HELP: &str =
     "to insert a value, write `${…}` in quotes, as in \"${row.site}\"; `{{ … }}` has no meaning in rules";
 

@@ -107,11 +107,16 @@ pub(super) fn seal_apart(
     }
 
     if snapshot.has_facts() {
-        if let Some(facts) = snapshot.separate_facts()
-            && let Some(sealed) = seal_as_one_value(key, host, snapshot)
-            && sealed.size() + encoded_size(&facts) <= MAX_SEALED
-        {
-            return Some(sealed.with_facts(Some(facts)));
+        if let Some(facts) = snapshot.separate_facts() {
+            let fits = |sealed: &SealedSnapshot| sealed.size() + encoded_size(&facts) <= MAX_SEALED;
+            let mut sealed = seal_as_one_value(key, host, snapshot).filter(fits);
+            // Preflight checks need the facts, whereas the texts of policies are only displayed.
+            if sealed.is_none() && snapshot.sent.drop_policy_texts() {
+                sealed = seal_as_one_value(key, host, snapshot).filter(fits);
+            }
+            if let Some(sealed) = sealed {
+                return Some(sealed.with_facts(Some(facts)));
+            }
         }
         snapshot.forget_facts_key();
         snapshot.has_oversized_facts = true;

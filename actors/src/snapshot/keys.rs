@@ -270,6 +270,7 @@ impl SnapshotKeys {
         sealed: &SealedSnapshot,
     ) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
+        snapshot.sent = snapshot.sent_with_texts();
         snapshot.reply = None;
         seal_as_one_value(self.shared_key()?, host, &mut snapshot)
     }
@@ -321,9 +322,10 @@ impl SnapshotKeys {
     }
 }
 
-/// Seals the snapshot as one value. If it is too large, drops the facts, and then the rollback configuration.
+/// Seals the snapshot as one value. If it is too large, drops the texts of its policies, then the facts, and then the
+/// rollback configuration.
 ///
-/// Both are removed from `snapshot` itself, and `has_oversized_facts` records why the facts are missing.
+/// These are removed from `snapshot` itself, and `has_oversized_facts` records why the facts are missing.
 pub(super) fn seal_as_one_value(
     key: &Seal,
     host: &Identity,
@@ -337,6 +339,12 @@ pub(super) fn seal_as_one_value(
     };
 
     if let Some(sealed) = seal(snapshot) {
+        return Some(sealed);
+    }
+
+    if snapshot.sent.drop_policy_texts()
+        && let Some(sealed) = seal(snapshot)
+    {
         return Some(sealed);
     }
 

@@ -10,6 +10,7 @@ mod facts;
 mod fingerprint;
 mod in_journal;
 mod keys;
+mod policy_diff;
 mod recent;
 mod rollback;
 mod sent;
@@ -26,6 +27,7 @@ use zeroize::Zeroize as _;
 pub(crate) use self::facts::{FACTS_LIMIT, SealedFacts};
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
+pub(crate) use self::policy_diff::PolicyDiffs;
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::rollback::RollbackConfiguration;
 pub(crate) use self::sent::{SentParts, Signer};
@@ -93,6 +95,18 @@ impl ServerSnapshot {
             jwt: self.claims(),
             ..self.input.clone()
         })
+    }
+
+    /// What the server was sent. Earlier releases kept only the digests of policies and of most settings, whose texts
+    /// may still be in the rollback configuration.
+    pub(crate) fn sent_with_texts(&self) -> SentParts {
+        let mut sent = self.sent.clone();
+        if let Some(configuration) = self.reply.as_ref().filter(|_| sent.has_bare_digests()) {
+            let mut reply = configuration.reply();
+            sent.fill_from(&SentParts::of(&reply));
+            reply.configuration.values_mut().for_each(String::zeroize);
+        }
+        sent
     }
 
     /// The claims of the server's provisioning.jwt, as a helper gets them.

@@ -3,7 +3,8 @@
 //!
 //! A *part* is a Choria setting, or something else with a name in brackets, such as a policy or `(signer)`. Values
 //! that may be secret are only kept as digests. Data that is new each time a server is provisioned is left out:
-//! keys, signatures and dates.
+//! keys, signatures and dates. Policies are compared by their digests too, and their redacted texts are kept beside
+//! those, for the diffs that admins see.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,15 +15,19 @@ use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 
 use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
-use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
 use crate::model::network::{BROKERS, BrokerSettings, PresentBrokers, broker_set};
+use crate::model::redaction::{REDACTED, is_displayable_setting, redact_policy};
 
 /// The names of the parts for the key or CA that signed the credentials, and for the root CAs that the server trusts.
 const SIGNER: &str = "(signer)";
 const ROOTS: &str = "(roots)";
 /// Maximum length of a displayed value, in bytes. Of longer values, only the digest is kept.
-const MAX_SHOWN: usize = 300;
+// limit: `diff`: values of up to {bytes} are shown
+const MAX_SHOWN: usize = 1 << 10;
+/// Maximum length of the texts of all policies, in bytes. Of further ones, only the digest is kept.
+// limit: `diff`: policies of up to {bytes} for each server are shown
+const MAX_POLICY_TEXTS: usize = 16 << 10;
 
 /// The fingerprint of the signing key of a token, or of the CA that issued a certificate.
 #[derive(Debug, Clone)]
@@ -60,6 +65,9 @@ pub(crate) struct SentParts {
     shown: BTreeMap<String, String>,
     /// The digests of all others.
     hidden: BTreeMap<String, u64>,
+    /// The redacted texts of the policies in `hidden`, as far as they fit. Only admins may see them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    policies: BTreeMap<String, String>,
 }
 
 impl SentParts {
@@ -75,7 +83,9 @@ impl SentParts {
         }
 
         for (name, text) in reply.action_policies.iter().chain(&reply.opa_policies) {
-            parts.hide(format!("({name})"), text);
+            let part = format!("({name})");
+            parts.keep_policy_text(&part, text);
+            parts.hide(part, text);
         }
         // The callers that the `allow` lines of the action policies name.
         parts.show_list("(callers)", reply.allowed_callers());
@@ -92,6 +102,43 @@ impl SentParts {
         parts.set_roots(&reply.ca);
         parts.set_signer(Signer::of_certificate(&reply.certificate));
         parts
+    }
+
+    fn keep_policy_text(&mut self, part: &str, text: &str) {
+        let room = MAX_POLICY_TEXTS.saturating_sub(self.policies.values().map(String::len).sum());
+        if text.len() <= room {
+            self.policies.insert(part.to_owned(), redact_policy(text));
+        }
+    }
+
+    /// The text of a policy, which is empty if the server has no such policy. `None` if only its digest is known.
+    pub(super) fn policy_text(&self, part: &str) -> Option<&str> {
+        if self.hidden.contains_key(part) { self.policies.get(part).map(String::as_str) } else { Some("") }
+    }
+
+    /// Makes room in a snapshot that is too large. Returns false if there was nothing to drop.
+    pub(super) fn drop_policy_texts(&mut self) -> bool {
+        !std::mem::take(&mut self.policies).is_empty()
+    }
+
+    /// Takes from `other` the texts of the parts of which only the same digest is known here.
+    pub(super) fn fill_from(&mut self, other: &Self) {
+        for (name, value) in &other.shown {
+            if self.hidden.get(name).copied() == other.digest(name) {
+                self.hidden.remove(name);
+                self.shown.insert(name.clone(), value.clone());
+            }
+        }
+        for (name, text) in &other.policies {
+            if self.digest(name) == other.digest(name) {
+                self.policies.entry(name.clone()).or_insert_with(|| text.clone());
+            }
+        }
+    }
+
+    /// Whether there is a part of which neither the value nor the text is known.
+    pub(super) fn has_bare_digests(&self) -> bool {
+        self.hidden.keys().any(|name| !self.policies.contains_key(name))
     }
 
     /// Records the signing key or CA. `None` changes nothing.
@@ -151,15 +198,14 @@ impl SentParts {
         self.shown.get(ROOTS).cloned()
     }
 
-    /// This summary with the server's own name masked, so that servers of the same kind compare as equal.
+    /// The digests of all parts with the server's own name masked, so that servers of the same kind compare as equal.
     ///
     /// The tracker uses this to find out whether other servers are in service with a lost server's configuration.
-    pub(crate) fn with_name_masked(&self, name: &Identity) -> Self {
-        let shown = self
-            .shown
-            .iter()
-            .map(|(part, value)| (part.clone(), without_name(&comparable(part, value), name)));
-        Self { shown: shown.collect(), hidden: self.hidden.clone() }
+    pub(crate) fn with_name_masked(&self, name: &Identity) -> BTreeMap<String, u64> {
+        let shown = self.shown.iter().map(|(part, value)| {
+            (part.clone(), short_digest(without_name(&comparable(part, value), name).as_bytes()))
+        });
+        shown.chain(self.hidden.clone()).collect()
     }
 
     /// What would be different in `new`.

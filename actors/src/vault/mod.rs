@@ -126,6 +126,10 @@ pub struct VaultHandle {
     slot: Slot<VaultKeeper>,
     sends_unsigned_requests: bool,
     previous_token: Arc<SecretString>,
+    /// `server_jwt_validity`.
+    pub(crate) token_validity: Duration,
+    /// `certificates.validity`. `None` if we sign no certificates.
+    pub(crate) certificate_validity: Option<Duration>,
 }
 
 impl VaultHandle {
@@ -135,6 +139,8 @@ impl VaultHandle {
             slot,
             sends_unsigned_requests: settings.security == Security::Insecure,
             previous_token: Arc::new(settings.previous_token.clone()),
+            token_validity: settings.server_jwt_validity,
+            certificate_validity: settings.certificates.as_ref().map(|certificates| certificates.validity),
         }
     }
 

@@ -70,6 +70,8 @@ struct FleetDiff {
     unapplied: Vec<String>,
     /// When the comparison began, if all instances can use its results.
     since_ms: Option<i64>,
+    /// False if the results are not displayed.
+    wants_policy_diffs: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -207,7 +209,7 @@ impl FleetDiff {
         fields: &RequestFields,
         instances: &Instances<'_>,
     ) -> Result<Self, DiffError> {
-        let mut diff = Self::begin(fields, instances).await?;
+        let mut diff = Self { wants_policy_diffs: true, ..Self::begin(fields, instances).await? };
         for instance in diff.instances.clone() {
             match candidate {
                 Some(candidate) => diff.try_candidate(candidate, &instance, fields, instances).await?,
@@ -269,14 +271,25 @@ impl FleetDiff {
         fields: &RequestFields,
         instances: &Instances<'_>,
     ) -> Result<(), DiffError> {
-        let operation = if selects_by_column(fields) { ADMIN_DIFF } else { "diff" };
+        let mut operation = if selects_by_column(fields) { ADMIN_DIFF } else { "diff" };
         if operation == ADMIN_DIFF {
             instances.try_admin_query(Some(instance), operation).await.map_err(AskFault::ColumnsRefused)?;
         }
 
+        let mut may_ask_for_diffs = self.wants_policy_diffs && operation != ADMIN_DIFF;
         let mut fields = fields.clone();
         loop {
             let page: DiffPage = instances.ask_one(instance, operation, &fields, SLOW_PAGE_WITHIN).await?;
+
+            // Only an admin gets the diffs of policies. Whether this user is one is only found out if there are any.
+            if may_ask_for_diffs && page.groups.iter().any(|group| group.preflight.changes_policy()) {
+                may_ask_for_diffs = false;
+                if instances.try_admin_query(Some(instance), ADMIN_DIFF).await.is_ok() {
+                    operation = ADMIN_DIFF;
+                    continue;
+                }
+            }
+
             self.add_unreadable_rows(page.unreadable_rows);
             for group in page.groups {
                 self.results.extend(group.names.into_iter().map(|name| (name, group.preflight.clone())));
@@ -312,7 +325,7 @@ impl FleetDiff {
             confirmed = page.confirmed_destinations.unwrap_or(confirmed);
             for host in page.hosts {
                 bindings.insert(host.name.clone(), host.binding);
-                cases.push(PreflightInput { host: host.name, snapshot: host.snapshot });
+                cases.push(PreflightInput { host: host.name, snapshot: host.snapshot, term: host.term });
             }
 
             let Some(next) = page.next else { break page.state_dir };
@@ -343,7 +356,7 @@ impl FleetDiff {
         for batch in cases.chunks(BATCH_SIZE) {
             for (case, mut result) in batch.iter().zip(preflight_checker.run_preflight(batch).await) {
                 confirmed.correct(&case.host, &mut result);
-                self.results.insert(case.host.to_string(), result);
+                self.results.insert(case.host.to_string(), result.with_policy_diffs());
             }
         }
         Ok(())
@@ -409,7 +422,9 @@ pub(super) fn text(groups: &[PreflightGroup], has_unapplied_files: bool) -> Stri
         for line in lines {
             // The line is folded without its head, so that it continues in its own column.
             let margin = " ".repeat(INDENT);
-            let folded = fold_for_stdout(&format!("{margin}{}", plain_text(&line, false)));
+            // Tabs separate the fields of a policy, and do no harm.
+            let fields: Vec<_> = line.split('\t').map(|field| plain_text(field, false)).collect();
+            let folded = fold_for_stdout(&format!("{margin}{}", fields.join("\t")));
             let _ = match folded.strip_prefix(&margin) {
                 Some(text) => writeln!(out, "{head:INDENT$}{text}"),
                 // Its first word is too long for that column.

@@ -24,7 +24,19 @@ pub(super) fn badge(result: PreflightOutcome) -> Html {
 
 /// The changes that reprovisioning would make to a server.
 pub(super) fn changes(preflight: &PreflightResult) -> Html {
-    html! { @for change in &preflight.changes { div.why { code { (Text(change.to_string())) } } } }
+    html! {
+        @for change in &preflight.changes {
+            div.why { code { (Text(change.to_string())) } }
+            @if let Some(diff) = preflight.policy_diffs.get(&change.name) {
+                pre tabindex="0" {
+                    @for line in diff.split_terminator('\n') {
+                        @for (at, field) in line.split('\t').enumerate() { @if at > 0 { "\t" } (Text(field)) }
+                        "\n"
+                    }
+                }
+            }
+        }
+    }
 }
 
 pub(in crate::web) fn outdated(parts: &[Part], selector_field: &Html) -> Html {

@@ -5,5 +5,6 @@ mod cluster;
 mod cluster_view;
 mod facts;
 mod networks;
+mod preview;
 mod selectors;
 mod upgrade;

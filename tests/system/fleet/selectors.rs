@@ -23,7 +23,7 @@ use crate::control::site::{Ran, operation};
 use crate::support::site::Site;
 use crate::support::{Broker, BrokerOptions, eventually};
 
-const READ_TOKEN: &str = "a-token-that-may-only-read-things";
+pub(super) const READ_TOKEN: &str = "a-token-that-may-only-read-things";
 const TABLE: &str = "name,role,city\nwest1,db,New York\nwest2,web,Boston\neast1,db,Rome\neast2,web,Rome\n";
 
 /// Replaces a file at once.
@@ -106,7 +106,7 @@ impl Regions {
             "cluster: {{mode: shared}}\nadmission: {{new: invited, key_file: {}}}",
             site.path("key").display()
         );
-        write_private(&site.path("key"), &"k".repeat(64));
+        write_private(site.path("key"), "k".repeat(64));
         let mut instances = members(&site, &dir, 2, &format!("{}\n{fleet}\n{cluster}", with_rules(&site)));
         share(&mut instances).await;
 

@@ -9,6 +9,7 @@
 //! A whole batch uses one version of the rules. The helper is only run if it allows dry runs. A *trial* token or
 //! certificate only shows whether we could sign one.
 
+mod lifetime;
 pub(super) mod steps;
 
 use std::collections::HashMap;
@@ -37,7 +38,7 @@ use crate::model::{AttemptError, PartChange, PreflightReason as Reason, Prefligh
 use crate::preflight::forecast::port::PreflightInput;
 use crate::preflight::settings::PreflightSettings;
 use crate::rules::{PinnedRules, RulesError, RulesFailure};
-use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
+use crate::snapshot::{PolicyDiffs, SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};
 
 /// Maximum length of a version, in characters.
@@ -61,6 +62,7 @@ pub(super) struct PreflightBatch<'a> {
     /// The results of the trial token and the trial certificate, each signed on first use.
     token_signer: OnceCell<Result<Option<Signer>, Problem>>,
     certificate: OnceCell<Result<TrialCertificate, Problem>>,
+    policy_diffs: parking_lot::Mutex<PolicyDiffs>,
 }
 
 /// One server, and what its checks have found so far.
@@ -145,6 +147,7 @@ impl<'a> PreflightBatch<'a> {
             claims: Mutex::default(),
             token_signer: OnceCell::new(),
             certificate: OnceCell::new(),
+            policy_diffs: parking_lot::Mutex::default(),
         }
     }
 
@@ -171,6 +174,10 @@ impl<'a> PreflightBatch<'a> {
         if has_facts && self.helper_failure.is_none() && self.may_decide_by_facts(server.name) {
             server.checks.reads_facts.push(ConditionKind::Decided);
         }
+
+        let lifetime =
+            input.term.and_then(|term| self.shorter_lifetime(&server, term, clock::now().seconds()));
+        server.changes.extend(lifetime);
 
         server.checks.stored_at = server.snapshot.as_ref().map(|snapshot| snapshot.taken);
         server.checks.problems = problems.into_iter().flatten().collect();
@@ -364,6 +371,11 @@ impl<'a> PreflightBatch<'a> {
             return Err(server.unknown());
         };
         server.changes = snapshot.sent.changes_to(&sent);
+        if !server.changes.is_empty() {
+            let old = snapshot.sent_with_texts();
+            server.changes = old.changes_to(&sent);
+            server.checks.policy_diffs = self.policy_diffs.lock().of(&server.changes, &old, &sent);
+        }
 
         if let Some(upgrade) = self.upgrade(snapshot, reply)? {
             server.changes.push(upgrade);

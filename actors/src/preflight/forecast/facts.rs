@@ -290,7 +290,7 @@ impl Forecaster {
             Some(changed) => Some(snapshot_with(keys, &input.host, stored, &changed)?),
             None => input.snapshot.clone(),
         };
-        Some((PreflightInput { host: input.host.clone(), snapshot }, version))
+        Some((PreflightInput { host: input.host.clone(), snapshot, term: input.term }, version))
     }
 
     /// Whether the server was last asked for its facts at least `age` ago.

@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
-use self::port::{Decider, PreflightInput, PreflightPort};
+use self::port::{CredentialTerm, Decider, PreflightInput, PreflightPort};
 use self::results::{CheckTrigger, FinishedBatch};
 use self::selection::KeptSelections;
 use self::summary::CachedForecast;
@@ -336,7 +336,14 @@ impl Forecaster {
     fn preflight_input(&self, host: &Identity) -> Option<PreflightInput> {
         let snapshot =
             self.store.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
-        Some(PreflightInput { host: host.clone(), snapshot })
+        Some(PreflightInput { host: host.clone(), snapshot, term: self.credential_term(host) })
+    }
+
+    /// `None` if it is not known when the server's credentials were issued or when they expire.
+    pub fn credential_term(&self, host: &Identity) -> Option<CredentialTerm> {
+        let credential = self.store.lock().records.get(host)?.credential;
+        let began = Some(credential.began()).filter(|began| !began.is_unset())?;
+        Some(CredentialTerm { began: began.0, expires: credential.expires?.0 })
     }
 
     /// Runs the preflight checks of these servers in order until `time` is up, and returns how many are done. A batch

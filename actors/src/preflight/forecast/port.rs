@@ -7,6 +7,7 @@
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use serde::{Deserialize, Serialize};
 
 use crate::model::{InstanceKeys, KeySet, PreflightResult, SelectionError, Selectors};
 use crate::preflight::RowSelection;
@@ -30,6 +31,15 @@ pub enum Decider {
 pub struct PreflightInput {
     pub host: Identity,
     pub snapshot: Option<SealedSnapshot>,
+    /// `None` if it is not known when the server's credentials expire.
+    pub term: Option<CredentialTerm>,
+}
+
+/// When a server's token or certificate was issued and when it expires, in Unix seconds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct CredentialTerm {
+    pub began: i64,
+    pub expires: i64,
 }
 
 /// Runs preflight checks, and gives access to the keys and rules that they use.

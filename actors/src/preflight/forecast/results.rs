@@ -105,7 +105,7 @@ impl Forecaster {
         let mut impact = FleetImpact::None;
         let mut settled = Vec::new();
 
-        for (PreflightInput { host, snapshot }, mut result) in batch.results {
+        for (PreflightInput { host, snapshot, .. }, mut result) in batch.results {
             // The snapshot may have been replaced meanwhile.
             if state.records.get(&host).is_none_or(|record| record.snapshot != snapshot) {
                 continue;
@@ -140,7 +140,7 @@ impl Forecaster {
             settled.push(host);
         }
 
-        for (PreflightInput { host, snapshot }, error) in batch.unreadable {
+        for (PreflightInput { host, snapshot, .. }, error) in batch.unreadable {
             tally.has_unreadable_facts = true;
             let is_current = state.records.get(&host).is_some_and(|record| record.snapshot == snapshot);
             // An operator must not take the earlier result for a new one.

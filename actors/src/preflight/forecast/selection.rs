@@ -143,7 +143,7 @@ impl Forecaster {
             let snapshot = |host| snapshots.sealed(host).or_else(|| snapshots.recent(host));
             let mut inputs: Vec<_> = batch
                 .iter()
-                .map(|&host| PreflightInput { host: host.clone(), snapshot: snapshot(host) })
+                .map(|&host| PreflightInput { host: host.clone(), snapshot: snapshot(host), term: None })
                 .collect();
 
             if selection.needs_facts() {

@@ -138,6 +138,25 @@ impl Forecaster {
         PreflightGroup::collect(results.iter().map(|(host, result)| (host.as_str(), result)), named)
     }
 
+    /// Like [`Self::groups`], with the diffs of the policies, which only admins may see.
+    pub fn groups_for_admins<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a Identity>,
+        named: usize,
+    ) -> Vec<PreflightGroup> {
+        let with_diffs = |host: &'a Identity| {
+            // The assessment may have replaced the result by one without its checks.
+            let mut result = self.of(host)?;
+            if let Some(checked) = self.store.lock().records.preflight_results.get(host) {
+                result.checks.policy_diffs.clone_from(&checked.checks.policy_diffs);
+            }
+            Some((host, result.with_policy_diffs()))
+        };
+
+        let results: Vec<_> = hosts.into_iter().filter_map(with_diffs).collect();
+        PreflightGroup::collect(results.iter().map(|(host, result)| (host.as_str(), result)), named)
+    }
+
     /// The counts for the whole fleet.
     pub fn summary(&self) -> RenewalForecast {
         let state = self.store.lock();
