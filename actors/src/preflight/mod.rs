@@ -27,6 +27,7 @@ use quartermaster_providers::provider::reload;
 use self::batch::PreflightBatch;
 use self::forecast::port::Decider;
 use self::route::Routes;
+use self::rows::RowSelection;
 use crate::admission::NameBinding;
 use crate::broker::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, PreflightReason, PreflightResult, SelectionError, Selectors};
@@ -35,10 +36,9 @@ use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
 pub use self::forecast::departures::ConfirmedDestinations;
-pub use self::forecast::port::{CredentialTerm, PreflightInput, PreflightPort};
+pub use self::forecast::port::{CredentialTerm, PreflightInput, PreflightPort, RowSelectionPort};
 pub use self::forecast::selection::ROW_LOOKUPS_WITHIN;
 pub use self::programs::ExternalPrograms;
-pub use self::rows::RowSelection;
 pub use self::settings::PreflightSettings;
 
 /// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
@@ -167,8 +167,12 @@ impl PreflightPort for PreflightChecker {
     fn row_selection<'a>(
         &'a self,
         selectors: &'a Selectors,
-    ) -> BoxFuture<'a, Result<RowSelection<'a>, SelectionError>> {
-        Box::pin(RowSelection::begin(&self.settings, selectors))
+    ) -> BoxFuture<'a, Result<Box<dyn RowSelectionPort + 'a>, SelectionError>> {
+        Box::pin(async move {
+            let selection: Box<dyn RowSelectionPort> =
+                Box::new(RowSelection::begin(&self.settings, selectors).await?);
+            Ok(selection)
+        })
     }
 
     fn run_preflight<'a>(&'a self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {

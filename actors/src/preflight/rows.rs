@@ -5,15 +5,16 @@
 //! and one whose row can't be read is reported instead of being selected.
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
 
-use super::{AT_ONCE, PreflightInput, PreflightSettings};
+use super::{AT_ONCE, PreflightInput, PreflightSettings, RowSelectionPort};
 use crate::model::{SelectedServers, SelectionError, Selectors};
 use crate::rules::columns::{ColumnReader, ColumnSearch, InventoryRow};
 use crate::rules::needs_inventory_rpc;
 
 /// A selection in progress, to which servers are added in batches.
-pub struct RowSelection<'a> {
+pub(super) struct RowSelection<'a> {
     settings: &'a PreflightSettings,
     selectors: &'a Selectors,
     reader: ColumnReader,
@@ -21,6 +22,21 @@ pub struct RowSelection<'a> {
     /// is one.
     columns: Option<ColumnSearch>,
     selected: SelectedServers,
+}
+
+impl RowSelectionPort for RowSelection<'_> {
+    fn needs_facts(&self) -> bool {
+        self.reader.key_references().into_iter().any(needs_inventory_rpc)
+    }
+
+    fn add<'a>(&'a mut self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, ()> {
+        Box::pin(self.look_up(inputs))
+    }
+
+    fn finish(self: Box<Self>) -> Result<SelectedServers, SelectionError> {
+        self.columns.map_or(Ok(()), ColumnSearch::finish)?;
+        Ok(self.selected)
+    }
 }
 
 impl<'a> RowSelection<'a> {
@@ -33,13 +49,7 @@ impl<'a> RowSelection<'a> {
         Ok(Self { settings, selectors, reader, columns: None, selected: SelectedServers::default() })
     }
 
-    /// Whether the snapshots must have their facts, because the lookup key reads them.
-    pub(crate) fn needs_facts(&self) -> bool {
-        self.reader.key_references().into_iter().any(needs_inventory_rpc)
-    }
-
-    /// Looks these servers up, and selects those that match.
-    pub async fn add(&mut self, inputs: &[PreflightInput]) {
+    async fn look_up(&mut self, inputs: &[PreflightInput]) {
         let lookups: Vec<_> = inputs.iter().map(|input| self.row_of(input)).collect();
         let rows: Vec<_> = futures::stream::iter(lookups).buffered(AT_ONCE).collect().await;
 
@@ -60,11 +70,6 @@ impl<'a> RowSelection<'a> {
                 }
             }
         }
-    }
-
-    pub fn finish(self) -> Result<SelectedServers, SelectionError> {
-        self.columns.map_or(Ok(()), ColumnSearch::finish)?;
-        Ok(self.selected)
     }
 
     async fn row_of(&self, input: &PreflightInput) -> Result<Option<InventoryRow>, String> {

@@ -10,7 +10,7 @@ use quartermaster_proto::choria::chain::MIN_VALIDITY;
 
 use super::{CheckedServer, PreflightBatch};
 use crate::model::PartChange;
-use crate::preflight::CredentialTerm;
+use crate::preflight::forecast::port::CredentialTerm;
 
 /// A CA's clock may be ahead of ours by this much, but at most by a tenth of the validity.
 const MAX_TOLERANCE: Duration = Duration::from_mins(5);

@@ -9,8 +9,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{InstanceKeys, KeySet, PreflightResult, SelectionError, Selectors};
-use crate::preflight::RowSelection;
+use crate::model::{InstanceKeys, KeySet, PreflightResult, SelectedServers, SelectionError, Selectors};
 use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What produces the configurations of servers.
@@ -40,6 +39,18 @@ pub struct PreflightInput {
 pub struct CredentialTerm {
     pub began: i64,
     pub expires: i64,
+}
+
+/// A selection of servers by their rows in the inventory, to which servers are added in batches.
+pub trait RowSelectionPort: Send + Sync {
+    /// Whether the snapshots must have their facts, because the lookup key reads them.
+    fn needs_facts(&self) -> bool;
+
+    /// Looks these servers up, and selects those that match.
+    fn add<'a>(&'a mut self, inputs: &'a [PreflightInput]) -> BoxFuture<'a, ()>;
+
+    /// Fails if a selected column was in none of the rows.
+    fn finish(self: Box<Self>) -> Result<SelectedServers, SelectionError>;
 }
 
 /// Runs preflight checks, and gives access to the keys and rules that they use.
@@ -93,7 +104,7 @@ pub trait PreflightPort: Send + Sync {
     fn row_selection<'a>(
         &'a self,
         _: &'a Selectors,
-    ) -> BoxFuture<'a, Result<RowSelection<'a>, SelectionError>> {
+    ) -> BoxFuture<'a, Result<Box<dyn RowSelectionPort + 'a>, SelectionError>> {
         Box::pin(async { Err(SelectionError::NoInventory) })
     }
 
