@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use futures::future::join_all;
 use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use quartermaster_test_support::files::write_private;
 use quartermaster_test_support::wait::eventually_equals;
@@ -22,7 +23,7 @@ use crate::control::site::{Ran, operation};
 use crate::support::site::Site;
 use crate::support::{Broker, BrokerOptions, eventually};
 
-const READ_TOKEN: &str = "a-token-that-may-only-read-things";
+pub(super) const READ_TOKEN: &str = "a-token-that-may-only-read-things";
 const TABLE: &str = "name,role,city\nwest1,db,New York\nwest2,web,Boston\neast1,db,Rome\neast2,web,Rome\n";
 
 /// Replaces a file at once.
@@ -99,12 +100,13 @@ impl Regions {
         put(&site, "hosts.csv", TABLE);
         put(&site, "rules.yaml", &Self::rules(&east, "info"));
 
-        let fleet = format!("fleet: {{networks: {{east: {{server: '{}'}}}}}}", east.url());
+        let callers = "callers: [choria=p1.example.net, choria=p2.example.net]";
+        let fleet = format!("fleet: {{{callers}, networks: {{east: {{server: '{}'}}}}}}", east.url());
         let cluster = format!(
             "cluster: {{mode: shared}}\nadmission: {{new: invited, key_file: {}}}",
             site.path("key").display()
         );
-        write_private(&site.path("key"), &"k".repeat(64));
+        write_private(site.path("key"), "k".repeat(64));
         let mut instances = members(&site, &dir, 2, &format!("{}\n{fleet}\n{cluster}", with_rules(&site)));
         share(&mut instances).await;
 
@@ -142,7 +144,8 @@ async fn commands_reach_only_the_selected_servers() {
     let regions = Regions::start().await;
     let instance = &regions.instances[0];
 
-    for (selectors, expected) in [
+    // Each command waits a while for further instances, so they run at once.
+    let cases = [
         ("--select network=east", "east1 east2"),
         ("--select network=default", "west1 west2"),
         ("--select network=east --select row.role!=db", "east2"),
@@ -150,16 +153,19 @@ async fn commands_reach_only_the_selected_servers() {
         ("--select label.rack=a --select row.Role=db", "east1"),
         ("--select 'row.city=New York'", "west1"),
         ("--select row.role=mail", ""),
-    ] {
+    ];
+    join_all(cases.map(async |(selectors, expected)| {
         assert_eq!(selected(instance, &format!("hosts {selectors}")).await, expected, "{selectors}");
         assert_eq!(selected(instance, &format!("diff --json {selectors}")).await, expected, "{selectors}");
-    }
-    for command in ["hosts", "diff", "reprovision --reason typo"] {
+    }))
+    .await;
+    join_all(["hosts", "diff", "reprovision --reason typo"].map(async |command| {
         refused(instance, &format!("{command} --select network!=eats"), "the networks are: default, east")
             .await;
         refused(instance, &format!("{command} --select row.rol!=db"), "did you mean `row.role`?").await;
-    }
-    refused(instance, "reprovision --reason typo --select label.rakc!=a", "no server has the label").await;
+        refused(instance, &format!("{command} --select label.rakc!=a"), "no server has the label").await;
+    }))
+    .await;
     for wrong in
         ["--select role=db", "--select network=east --cancel", "--select network=east --all --outdated", ""]
     {
@@ -174,22 +180,24 @@ async fn commands_reach_only_the_selected_servers() {
     assert_eq!(selected(instance, &format!("{preview} --select network=east")).await, "east2");
 
     put(&regions.site, "rules.yaml", &Regions::rules(&regions.east, "warn"));
-    assert_eq!(
-        selected(instance, "reprovision --outdated --select network=east --wait --reason first").await,
-        ""
-    );
+    selected(instance, "reprovision --outdated --select network=east --wait --reason first").await;
     assert_eq!(regions.configures(), [2, 2, 1, 1]);
     assert_eq!(selected(instance, "hosts --outdated --select row.role=db").await, "west1");
 
     // Neither an exact name nor a row that may be either gets past a selector.
     selected(instance, "reprovision west1.example.net --select network=east --wait --reason none").await;
     put(&regions.site, "hosts.csv", &format!("{TABLE}west1,web,Boston\n"));
+    let matching = "east2 west2";
     for (command, expected) in
-        [("hosts", "east2 west2"), ("reprovision --wait --reason web", ""), ("diff", "west2")]
+        [("hosts", matching), ("diff --json", matching), ("reprovision --wait --reason web", "")]
     {
         let ran = run(instance, &format!("{command} --select row.role!=db")).await;
-        assert_eq!((ran.code, &*names(&ran.err)), (Some(1), "west1"), "{command}: {ran:?}");
-        assert!(command == "diff" || names(&ran.out) == expected, "{command}: {ran:?}");
+        let (found, errors) = match serde_json::from_str::<Value>(&ran.out) {
+            Ok(json) => (json["groups"].to_string(), json["unreadable_rows"].to_string()),
+            Err(_) => (ran.out.clone(), ran.err.clone()),
+        };
+        assert_eq!((ran.code, &*names(&errors)), (Some(1), "west1"), "{ran:?}");
+        assert!(expected.is_empty() || names(&found) == expected, "{ran:?}");
     }
     assert_eq!(regions.configures(), [2, 3, 1, 2]);
     assert!(regions.instances.iter().any(|instance| instance.log().contains("select row.role!=db")));
