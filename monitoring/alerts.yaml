@@ -35,6 +35,19 @@ groups:
           summary: '{{ $labels.instance }} is not connected to a broker'
           description: 'No broker is reachable, or the broker refuses the credentials of this instance. /readyz shows the reason.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternotconnected'
+      # `quartermaster status` names the network and shows the error. Check that the network's brokers are running and
+      # reachable, and that they accept the credentials in `fleet` or `fleet.networks`. Test your fix with
+      # `quartermaster check --connect`. Quartermaster reconnects by itself, and
+      # [continues in the other networks](networks.md#while-a-network-is-unreachable) meanwhile.
+      - alert: QuartermasterNetworkUnreachable
+        expr: 'quartermaster_network_connected == 0'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} is not connected to the broker network {{ $labels.network }}'
+          description: 'The servers in this network cannot be confirmed or renewed. `quartermaster status` shows the error.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternetworkunreachable'
       # For 15 to 30 minutes, no server was provisioned although five or more are waiting, or no provisioning attempt
       # finished at all. `quartermaster status` shows [why servers fail](reasons.md). If no attempt finishes, the web UI
       # shows the slowest step.

@@ -736,6 +736,32 @@ tests:
         exp_alerts: []
   - interval: 1m
     input_series:
+      - series: 'quartermaster_network_connected{network="default", instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x30'
+      - series: 'quartermaster_network_connected{network="east", instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x3 0x10 1x15'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: QuartermasterNetworkUnreachable
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: QuartermasterNetworkUnreachable
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              network: east
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 is not connected to the broker network east'
+              description: 'The servers in this network cannot be confirmed or renewed. `quartermaster status` shows the error.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternetworkunreachable'
+      - eval_time: 16m
+        alertname: QuartermasterNetworkUnreachable
+        exp_alerts: []
+  - interval: 1m
+    input_series:
       - series: 'process_open_fds{instance="prov1", job="quartermaster"}'
         values: '900x30'
       - series: 'process_max_fds{instance="prov1", job="quartermaster"}'

@@ -147,6 +147,9 @@ pub(crate) struct BackupConnection(UnixStream);
 
 impl BackupConnection {
     pub(crate) fn open(state_dir: &Path) -> io::Result<Self> {
+        if state_dir.join(BACKUP_SOCKET).is_symlink() {
+            return Err(io::Error::other(format!("{BACKUP_SOCKET} is a symbolic link")));
+        }
         with_socket_path(state_dir, |path| UnixStream::connect(path)).map(Self)
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prometheus::{Registry, TextEncoder};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::NetworkFigures;
 use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::control::service::ServeMetrics;
 use quartermaster_mesh::engine::service::EngineMetrics;
@@ -77,6 +78,7 @@ fn scrapes() -> String {
         took: Duration::ZERO,
     };
     recorder.provider_sink("").unwrap()(ProviderEvent::Called(call));
+    recorder.network_counted("", &NetworkFigures { is_connected: Some(true), ..NetworkFigures::default() });
     let registry = Registry::new();
     NodeMetrics::new().unwrap().register(&registry).unwrap();
     EngineMetrics::new(&registry).unwrap();

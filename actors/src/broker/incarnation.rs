@@ -186,14 +186,16 @@ impl LinkIncarnation {
     /// Sends a request to one host and waits for the reply.
     ///
     /// The host's clock is `clock_offset` seconds ahead of ours. The request is dated by that clock, because a host
-    /// ignores requests whose time to live has passed.
+    /// ignores requests whose time to live has passed. With `through`, that session publishes the request instead of
+    /// ours.
     pub(super) async fn call(
         self: Rc<Self>,
         call: AgentCall,
         clock_offset: i64,
+        through: Option<Arc<dyn Session>>,
     ) -> Result<AgentReply, LinkError> {
         // Thousands of pings may wait for their deadline. The box frees what only sending needs.
-        let answer = Box::pin(self.send(call, clock_offset)).await?;
+        let answer = Box::pin(self.send(call, clock_offset, through)).await?;
         answer.await.unwrap_or(Err(LinkError::Down))
     }
 
@@ -202,6 +204,7 @@ impl LinkIncarnation {
         &self,
         call: AgentCall,
         clock_offset: i64,
+        through: Option<Arc<dyn Session>>,
     ) -> Result<oneshot::Receiver<Result<AgentReply, LinkError>>, LinkError> {
         let deadline = self.settings.deadline(call.agent);
         let connected = self.wait_for_connection(self.settings.reconnect_grace.min(deadline)).await?;
@@ -224,7 +227,8 @@ impl LinkIncarnation {
         let AgentCall { identity, agent, action, conflict, .. } = call;
         self.add_pending(&id, ExpectedReply { identity, agent, action, conflict, waiter }, deadline)?;
 
-        let sent = tokio::time::timeout(deadline, connected.session.publish(target, bytes.into())).await;
+        let session = through.unwrap_or(connected.session);
+        let sent = tokio::time::timeout(deadline, session.publish(target, bytes.into())).await;
         let error = match sent {
             Ok(Ok(())) => return Ok(answer),
             Ok(Err(fault)) => fault.into(),

@@ -292,9 +292,17 @@ impl LinkHandle {
         let timeout = self.settings.deadline(call.agent);
         let host = call.identity.clone();
 
-        let reply = self.ask(timeout, move |link| Box::pin(link.call(call, seconds))).await?;
+        let reply = self.ask(timeout, move |link| Box::pin(link.call(call, seconds, None))).await?;
         self.shared.note_answer(&host);
         Ok(reply)
+    }
+
+    /// Like [`Self::call`], but publishes the request on the connection of `other`. The reply is still expected on this
+    /// link, so it only arrives if the brokers of both are connected.
+    pub(crate) async fn call_through(&self, call: AgentCall, other: &Self) -> Result<AgentReply, LinkError> {
+        let session = other.shared.session.borrow().clone().ok_or(LinkError::Down)?;
+        let timeout = self.settings.deadline(call.agent);
+        self.ask(timeout, move |link| Box::pin(link.call(call, 0, Some(session)))).await
     }
 
     /// By how many seconds a host's clock is ahead of ours, judging by a reply that has just arrived.

@@ -12,6 +12,7 @@ mod calls;
 mod cluster;
 mod instance;
 mod keeper;
+mod networks;
 mod process;
 mod providers;
 mod servers;
@@ -33,6 +34,7 @@ use self::admission::AdmissionMetrics;
 use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};
 use self::instance::InstanceMetrics;
+use self::networks::NetworkMetrics;
 use self::providers::ProviderMetrics;
 use self::servers::ServerMetrics;
 use self::tracker::TrackerMetrics;
@@ -115,6 +117,7 @@ struct Metrics {
     registry: Registry,
     servers: ServerMetrics,
     tracker: TrackerMetrics,
+    networks: NetworkMetrics,
     admission: AdmissionMetrics,
     calls: CallMetrics,
     /// Provider steps by result. A step changes another system, such as DNS.
@@ -194,6 +197,7 @@ impl Metrics {
         Ok(Self {
             servers,
             tracker,
+            networks: NetworkMetrics::new(&factory)?,
             admission: AdmissionMetrics::new(&factory)?,
             calls: CallMetrics::new(&factory)?,
             steps: providers::step_counters(&factory)?,

@@ -28,7 +28,7 @@ pub use conditions::{CONDITION_REASONS, ConditionGap, ConditionStatus, RenewalCo
 pub use failure::{decider, shown_cause};
 pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
-pub use network::{NetworkDirectory, NetworkName, NetworkProblem, how_to_declare};
+pub use network::{NetworkDirectory, NetworkFigures, NetworkName, NetworkProblem, how_to_declare};
 pub use outcome::{AttemptError, AttemptOutcome, RetryRule};
 pub(crate) use outcome::{CallFailure, HelperDetails, PendingMachine};
 pub use pause::PausedBy;

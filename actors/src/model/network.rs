@@ -202,6 +202,11 @@ impl NetworkDirectory {
         !self.declared.is_empty()
     }
 
+    /// All networks, `default` first.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &NetworkName> {
+        std::iter::once(NetworkName::default_network()).chain(self.declared.keys())
+    }
+
     pub(crate) fn is_declared(&self, name: &NetworkName) -> bool {
         name.is_default() || self.declared.contains_key(name)
     }
@@ -400,6 +405,18 @@ pub fn how_to_declare(brokers: &str) -> String {
     )
 }
 
+/// The connection and the numbers of servers of one network, for the metrics.
+#[derive(Debug, Default)]
+pub struct NetworkFigures {
+    /// `None` if the network is not monitored.
+    pub is_connected: Option<bool>,
+    pub serving: usize,
+    pub changing: usize,
+    pub unconfirmed: usize,
+    pub out_of_service: usize,
+    pub absent: usize,
+}
+
 /// What is wrong with the networks, for the health summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetworkProblem {
@@ -416,6 +433,11 @@ pub enum NetworkProblem {
     Removed {
         network: NetworkName,
         servers: usize,
+    },
+    /// The brokers of two networks are connected. `second` is never `default`.
+    Joined {
+        first: NetworkName,
+        second: NetworkName,
     },
     /// A name answers in `found_in`, although its server is in `recorded_in`.
     ForeignName {

@@ -15,12 +15,14 @@
 //! - `removed` and `ephemeral` drop the records of machines that have lost their names.
 //! - `shared` lets one instance of a cluster scan for all.
 //! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
+//! - `joined` detects networks whose brokers are connected.
 //! - `incomplete` handles a scan that has lost replies.
 
 mod confirm;
 pub(crate) mod duplicates;
 mod ephemeral;
 mod incomplete;
+mod joined;
 mod networks;
 mod removed;
 pub(crate) mod replies;

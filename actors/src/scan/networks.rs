@@ -89,6 +89,8 @@ impl FleetScanner {
             self.relocate_restored_servers(network, found).await;
         }
 
+        self.detect_joined_networks(&scanned).await;
+
         match first_error {
             Some(error) if scanned.is_empty() => Err(error),
             _ => Ok(self.join_scans(scanned, began)),
@@ -150,7 +152,9 @@ impl FleetScanner {
             // networks. Its reply may be from before the move, so it is dropped without being reported.
             let is_moving =
                 record.is_some_and(|record| record.phase().is_under_way() || record.phase_since >= began);
-            if !is_moving && foreign.len() < MAX_FOREIGN_NAMES {
+            // If the brokers are connected, every server answers in both networks.
+            let is_misplaced = !is_moving && !state.networks.are_joined(expected, network);
+            if is_misplaced && foreign.len() < MAX_FOREIGN_NAMES {
                 foreign.insert(name.clone());
             }
             duplicate_names.remove(name);

@@ -240,6 +240,8 @@ impl FleetScanner {
                 self.store.assign_network(state, host, network);
             }
         }
+        // The instance that scans reports joined networks. What we have once found would become outdated.
+        state.networks.joined.clear();
         state
             .networks
             .foreign_names

@@ -29,12 +29,27 @@ pub(crate) struct NetworkState {
     pub scan_errors: BTreeMap<NetworkName, String>,
     /// For each network, some names that answered there although their servers are recorded in another.
     pub foreign_names: BTreeMap<NetworkName, BTreeSet<Identity>>,
+    /// The pairs of networks whose brokers are connected, each in the order of `ServerStore::connections`.
+    pub joined: BTreeSet<(NetworkName, NetworkName)>,
 }
 
 impl NetworkState {
     /// The network in which the server of this record is expected. `None` if the server may be in any.
     pub(crate) fn of<'a>(&self, record: &'a ServerRecord) -> Option<&'a NetworkName> {
         self.directory.network_of(&record.placement)
+    }
+
+    pub(crate) fn set_joined(&mut self, first: &NetworkName, second: &NetworkName, are_joined: bool) {
+        let pair = (first.clone(), second.clone());
+        if are_joined {
+            self.joined.insert(pair);
+        } else {
+            self.joined.remove(&pair);
+        }
+    }
+
+    pub(crate) fn are_joined(&self, one: &NetworkName, other: &NetworkName) -> bool {
+        self.joined.iter().any(|(first, second)| [(one, other), (other, one)].contains(&(first, second)))
     }
 
     pub(crate) const fn unreachable(&self) -> &BTreeSet<NetworkName> {

@@ -512,6 +512,7 @@ impl ServerTracker {
             );
             self.settings.recorder.forecast_counted(&self.forecaster.summary());
             self.settings.recorder.unmonitored_counted(self.store.count_unmonitored());
+            self.store.report_networks();
 
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }

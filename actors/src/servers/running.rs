@@ -98,6 +98,11 @@ pub trait RunningServers: Send + Sync {
         None
     }
 
+    /// The connections to the network's brokers, one for each collective.
+    fn links(&self) -> &[LinkHandle] {
+        &[]
+    }
+
     /// Completes when a connection is made again after this call.
     fn reconnected(&self) -> BoxFuture<'_, ()>;
 }
@@ -148,11 +153,11 @@ impl RunningServers for FleetConnection {
     }
 
     fn ping_addressee<'a>(&'a self, host: &'a Identity, addressee: Addressee) -> BoxFuture<'a, PingResult> {
-        Box::pin(ping(&self.links, host, addressee))
+        Box::pin(ping(&self.links, None, host, addressee))
     }
 
     fn ping_in_provisioning_mode<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
-        Box::pin(ping(std::slice::from_ref(&self.provisioning), host, Addressee::default()))
+        Box::pin(ping(std::slice::from_ref(&self.provisioning), None, host, Addressee::default()))
     }
 
     fn reprovision<'a>(
@@ -183,6 +188,10 @@ impl RunningServers for FleetConnection {
             }
             Ok(found)
         })
+    }
+
+    fn links(&self) -> &[LinkHandle] {
+        &self.links
     }
 
     fn scan_loss(&self) -> Option<String> {
@@ -313,12 +322,33 @@ impl FactReader {
     }
 }
 
-/// Pings a name on all links at once, and returns the first answer.
-async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity, addressee: Addressee) -> PingResult {
+/// Sends a ping to the brokers of `other`, and waits for its reply on those of `home`.
+pub(crate) async fn ping_through(
+    home: &dyn RunningServers,
+    other: &dyn RunningServers,
+    host: &Identity,
+) -> PingResult {
+    match other.links().first() {
+        Some(through) => ping(home.links(), Some(through), host, Addressee::default()).await,
+        None => PingResult::Unknown,
+    }
+}
+
+/// Pings a name on all links at once, and returns the first answer. `through` publishes the requests in their place.
+async fn ping<'a>(
+    links: &'a [LinkHandle],
+    through: Option<&'a LinkHandle>,
+    host: &'a Identity,
+    addressee: Addressee,
+) -> PingResult {
     let addressee = &addressee;
     // Unlike `rpcutil`, this agent needs no action policy.
     let ping = |link: &'a LinkHandle| async move {
-        let reply = link.call(call(host, discovery::AGENT, "ping", Zeroizing::default(), addressee)).await?;
+        let request = call(host, discovery::AGENT, "ping", Zeroizing::default(), addressee);
+        let reply = match through {
+            Some(through) => link.call_through(request, through).await?,
+            None => link.call(request).await?,
+        };
         let route = ServerRoute {
             link: Some(link.clone()),
             clock_offset: link.clock_offset(&reply),

@@ -43,6 +43,16 @@ impl HealthProblem {
                 );
                 Self::bad(ProblemKind::Warning, summary).fix(fix)
             }
+            NetworkProblem::Joined { first, second } => {
+                let summary = format!("the networks `{first}` and `{second}` are one broker network");
+                let text = format!("{summary}: their brokers are connected, so the same servers answer in both");
+                let fix = format!(
+                    "remove `{}` and add its brokers to `{}.server`, or disconnect the brokers from each other",
+                    second.section(),
+                    first.section()
+                );
+                Self::bad(ProblemKind::Warning, summary).text(text).fix(fix)
+            }
             NetworkProblem::ForeignName { host, found_in, recorded_in } => {
                 let summary =
                     format!("{host} responds in the network `{found_in}`, but belongs to `{recorded_in}`");

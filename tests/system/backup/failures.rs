@@ -137,7 +137,7 @@ async fn full_disk_keeps_the_previous_backup() {
 
     // The instance can't write the copy.
     process.limit_files(Some(1));
-    backups.assert_failed(&try_backup(&state, &backups.file).await, "File too large");
+    backups.assert_failed(&try_backup(&state, &backups.file).await, "could not copy the journal");
     process.limit_files(None);
     eventually("the journal is saved", || process.metric("quartermaster_journal_durable") == 1).await;
 

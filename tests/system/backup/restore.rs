@@ -59,7 +59,7 @@ async fn records_bindings_and_snapshots_are_restored() {
         assert_eq!(process.status()["ready"]["role"], "paused");
         let (_, report) = process.get("/api/v1/hosts/web1.example.net").unwrap();
         let report: Value = serde_json::from_str(&report).unwrap();
-        assert_eq!(report["now"]["credential"]["issued"], before["credential"]["issued"]);
+        assert_eq!(report["now"]["state"], "serving", "{report}");
         assert_eq!(report["now"]["machine"]["key"], before["machine"]["key"]);
         assert_eq!(report["details"]["facts"]["rack"], "row-seventeen");
         assert!(command(&site, "invitations").await.out.contains("db1.example.net"));
@@ -77,15 +77,15 @@ async fn every_backup_knows_the_servers_configured_before_it() {
     let (state, file, unpacked) = (site.path("state"), site.path("state.tar.gz"), site.path("unpacked"));
     // Each helper run needs a permit, so that all backups are taken while servers are being provisioned.
     site.helper_also(
-        r#"until [ "$(cat "$0.permits")" -ge "$(echo "$identity" | tr -dc 0-9)" ]; do sleep 0.05; done"#,
+        r#"n=$(echo "$identity" | tr -dc 0-9); until read -r most < "$0.permits" && [ "$most" -ge "$n" ]; do sleep 0.3; done"#,
     );
     let permits = format!("{}.permits", site.files.helper.display());
-    fs::write(&permits, "0").unwrap();
+    fs::write(&permits, "0\n").unwrap();
     let process = start(&site, &format!("{FLEET_LOGIN}\nworkers: 24\nhelper_timeout: 10m")).await;
     let fleet = site.servers("web", 24, |settings| settings.facts = FACTS.to_owned()).await;
 
     for round in 0..4 {
-        fs::write(&permits, (6 * (round + 1)).to_string()).unwrap();
+        fs::write(&permits, format!("{}\n", 6 * (round + 1))).unwrap();
         fleet.wait_until(FLEET_PATIENCE, |stats| stats.configures > 6 * round).await.unwrap();
         let mut configured = fleet.report().servers;
         configured.retain(|_, server| server.record.configures > 0);
@@ -176,13 +176,13 @@ async fn one_instance_backs_up_the_cluster() {
     jetstream.delete_key_value("QUARTERMASTER_FLEET").await.unwrap();
     fs::remove_dir_all(dir.path().join("p2.own.state")).unwrap();
     fs::write(&key, "another secret that all instances have").unwrap();
-    fs::write(&rules, "rules: [{defer: 'in ${facts.rack}'}]").unwrap();
+    fs::write(&rules, "rules: [{defer: 'in ${server.facts.rack}'}]").unwrap();
 
     unpack(&file, &state);
     for member in &mut members {
         member.start();
         let process = member.process();
-        eventually_within(FLEET_PATIENCE, "the preflight checks use the facts of all servers", || {
+        eventually_within(PATIENCE, "the preflight checks use the facts of all servers", || {
             names.iter().all(|name| {
                 let page = process.get(&format!("/api/v1/hosts/{name}"));
                 page.is_some_and(|(_, report)| report.contains("in row-seventeen"))

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::canary::set_broker;
 use crate::cluster::site::{Member, members};
 use crate::support::site::Site;
-use crate::support::{Broker, BrokerOptions, eventually};
+use crate::support::{Broker, BrokerOptions, eventually, free_port};
 
 const WEST: &str = "west1.example.net";
 const EAST: &str = "east1.example.net";
@@ -62,6 +62,19 @@ async fn reaches(instance: &mut Member, host: &str, state: &str, network: &str) 
     .await;
 }
 
+/// Waits until the metrics show these numbers of servers in service.
+async fn counts(instance: &mut Member, default: u64, east: u64) {
+    eventually("the servers of each network are counted", || {
+        let series = instance.process().series();
+        [("default", default), ("east", east)].iter().all(|(network, count)| {
+            let start = format!(r#"quartermaster_network_hosts{{network="{network}","#);
+            let end = format!(r#"state="serving"}} {count}"#);
+            series.iter().any(|line| line.starts_with(&start) && line.ends_with(&end))
+        })
+    })
+    .await;
+}
+
 async fn reports(instance: &mut Member, text: &str) {
     eventually(text, || instance.process().status()["findings"].to_string().contains(text)).await;
 }
@@ -77,6 +90,8 @@ async fn servers_are_confirmed_shown_and_moved() {
     reaches(&mut instance, WEST, "serving", "default").await;
     reaches(&mut instance, EAST, "serving", "east").await;
 
+    counts(&mut instance, 1, 1).await;
+
     let hosts = instance.command(&["hosts"]).await.out;
     assert!(hosts.lines().any(|row| row.starts_with(EAST) && row.trim_end().ends_with("east")), "{hosts}");
     assert!(instance.command(&["host", EAST]).await.out.contains("  network: east\n"));
@@ -87,6 +102,46 @@ async fn servers_are_confirmed_shown_and_moved() {
     assert_eq!(moved.code, Some(0), "{moved:?}");
     assert_eq!(view(&mut instance, EAST)["network"], "default");
     assert_eq!(east.stats().configures, 2);
+    counts(&mut instance, 2, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn joined_networks_are_reported_instead_of_their_servers() {
+    const JOINED: &str = "the networks `default` and `east` are one broker network";
+    let ports = [free_port(), free_port()];
+    let mut deployment = Deployment::new(BrokerOptions::new().cluster(ports[0], &ports));
+    deployment.east.restart_with(BrokerOptions::new().cluster(ports[1], &ports));
+    eventually("the brokers are peers", || {
+        deployment.east.monitor("/routez")["num_routes"].as_u64() > Some(0)
+    })
+    .await;
+
+    let mut instance = deployment.instances(1, "", "staging: {confirm_within: 2s}").remove(0);
+    instance.start();
+    instance.process().ready().await;
+    let _servers = (deployment.servers("west", 1).await, deployment.servers("east", 1).await);
+    reaches(&mut instance, WEST, "serving", "default").await;
+    reaches(&mut instance, EAST, "serving", "east").await;
+
+    // This instance has no journal, so its first scan after the restart finds both servers without a record.
+    instance.kill();
+    instance.start();
+    instance.process().ready().await;
+    reports(&mut instance, JOINED).await;
+    reaches(&mut instance, WEST, "serving", "default").await;
+    let problems = instance.process().status()["findings"].to_string();
+    assert!(
+        problems.contains("remove `fleet.networks.east`") && !problems.contains("1.example.net responds"),
+        "{problems}"
+    );
+
+    // A cluster of the same name that is not connected is another network.
+    deployment.east.restart_with(BrokerOptions::new().cluster(free_port(), &[free_port()]));
+    eventually("the networks are separate", || {
+        let problems = instance.process().status()["findings"].to_string();
+        !problems.contains(JOINED) && !problems.contains("is unreachable")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

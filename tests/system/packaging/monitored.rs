@@ -29,14 +29,17 @@ pub(crate) struct Family {
     labels: BTreeSet<String>,
 }
 
-/// The first scrape of an instance with an election, which has all metrics.
+/// The first scrape of an instance with an election and a fleet connection, which has all metrics.
 pub(crate) async fn first_scrape() -> String {
     let broker = BrokerOptions::new().jetstream().start();
     let dir = tempfile::tempdir().unwrap();
     let settings =
         PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };
     let files = prepare(dir.path(), &settings).unwrap().plain;
-    append(&files.config, "listen: 127.0.0.1:0\nleader_election: true\n");
+    append(
+        &files.config,
+        "listen: 127.0.0.1:0\nleader_election: true\nfleet: {collectives: [mcollective]}\n",
+    );
     let mut daemon = Daemon::start(&files);
     daemon.listens().await;
     // The port is open a moment before the metrics are available.

@@ -6,6 +6,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use super::machine::fault;
 use super::scene::Scene;
 use crate::control::site::{client, heard};
+use crate::support::BrokerOptions;
 use crate::support::site::PATIENCE;
 
 pub async fn down(scene: &mut Scene) {
@@ -133,5 +134,23 @@ pub async fn connection(scene: &mut Scene) {
     scene.until("it is ready", || scene.process().get("/readyz").unwrap().0 == 200).await;
     heard(&client(&scene.site).await).await;
     scene.retry("connection").await;
+    scene.recovers(&machine, 1).await;
+}
+
+pub async fn network(scene: &mut Scene) {
+    let mut east = BrokerOptions::new().start();
+    scene.set(&format!("fleet: {{networks: {{east: {{server: '{}'}}}}}}", east.url()));
+    let machine = scene.serving().await;
+    let connected = || scene.process().metric("quartermaster_network_connected");
+    scene.until("both networks are connected", || connected() == 2).await;
+    east.stop();
+
+    let runbook = scene.alerts("NetworkUnreachable").await;
+    assert_eq!(scene.process().metric_with("quartermaster_network_connected", r#"network="default""#), 1);
+    scene.run_status(&runbook.command("status")).await.says("the network `east` is unreachable");
+    scene.exits_with(1, &runbook.command("check")).await.says("network `east`");
+
+    east.restart();
+    scene.run(&runbook.command("check")).await;
     scene.recovers(&machine, 1).await;
 }

@@ -152,6 +152,9 @@ drills! {
     lost_broker in plain {
         instance::connection => ["connection", "NotConnected", "DiscoveryFails"],
     }
+    lost_network in plain {
+        instance::network => ["NetworkUnreachable"],
+    }
     elections in plain {
         clusters::no_leader => ["NoLeader"],
         clusters::two_leaders => ["TwoLeaders"],

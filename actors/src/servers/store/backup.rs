@@ -29,7 +29,7 @@ pub enum BackupError {
     Key,
     #[error("this instance is {0}")]
     Loading(#[from] RecordsLoading),
-    #[error("could not copy the journal")]
+    #[error("could not copy the journal to the backup's directory")]
     Journal(#[from] StoreError),
     #[error(transparent)]
     Facts(#[from] FactsUnreadable),

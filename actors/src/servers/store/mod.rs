@@ -90,6 +90,8 @@ impl ServerStore {
             snapshot_state: SnapshotState::default(),
         };
         store.read_journal();
+        // The first scrape has all series.
+        store.report_networks();
         store
     }
 

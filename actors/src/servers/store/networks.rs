@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 use super::ServerStore;
 use crate::broker::Addressee;
-use crate::model::network::{BrokerSettings, NetworkName, NetworkProblem, Placement};
+use crate::model::network::{BrokerSettings, NetworkFigures, NetworkName, NetworkProblem, Placement};
 use crate::servers::credential::token_digest;
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
@@ -112,6 +112,34 @@ impl ServerStore {
             records.all().values().filter(|record| record.was_sent_to_unmonitored_network()).count()
         } else {
             0
+        }
+    }
+
+    /// Updates the metrics of each network. Servers whose network is unknown or no longer declared count in none.
+    pub(crate) fn report_networks(&self) {
+        let connection_only = |network| {
+            let is_connected = self.connection(network).map(|servers| servers.problem().is_none());
+            (network, NetworkFigures { is_connected, ..NetworkFigures::default() })
+        };
+        let mut networks: BTreeMap<_, _> = self.settings.directory.names().map(connection_only).collect();
+
+        let state = self.lock();
+        for record in state.records.all().values() {
+            let network = state.networks.of(record);
+            let Some(figures) = network.and_then(|network| networks.get_mut(network)) else { continue };
+            *match record.phase() {
+                RecordPhase::Serving => &mut figures.serving,
+                RecordPhase::Expected | RecordPhase::Configuring | RecordPhase::Restarting => {
+                    &mut figures.changing
+                }
+                RecordPhase::Unverified => &mut figures.unconfirmed,
+                RecordPhase::Returned | RecordPhase::Lost => &mut figures.out_of_service,
+                RecordPhase::Absent => &mut figures.absent,
+            } += 1;
+        }
+
+        for (network, figures) in networks {
+            self.settings.recorder.network_counted(network.as_str(), &figures);
         }
     }
 
@@ -276,6 +304,8 @@ impl ServerStore {
             }
         }
 
+        let joined = state.networks.joined.iter().cloned();
+        problems.extend(joined.map(|(first, second)| NetworkProblem::Joined { first, second }));
         problems.extend(foreign_names(&state));
         problems.extend(undeclared(&state));
         problems
