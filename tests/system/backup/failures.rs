@@ -159,5 +159,5 @@ fn assert_has_web1(archive: &Path, directory: &Path) {
     unpack(archive, directory);
     let now_ms = crate::support::proxy::now_ms();
     let (journal, _) = JournalHandle::open(directory, HistoryLimits::STANDARD, now_ms).unwrap();
-    assert!(!journal.history(&"web1.example.net".parse().unwrap()).is_empty());
+    assert_ne!(journal.history(&"web1.example.net".parse().unwrap()), []);
 }
