@@ -137,7 +137,7 @@ async fn full_disk_keeps_the_previous_backup() {
 
     // The instance can't write the copy.
     process.limit_files(Some(1));
-    backups.assert_failed(&try_backup(&state, &backups.file).await, "File too large");
+    backups.assert_failed(&try_backup(&state, &backups.file).await, "could not copy the journal");
     process.limit_files(None);
     eventually("the journal is saved", || process.metric("quartermaster_journal_durable") == 1).await;
 
@@ -159,5 +159,5 @@ fn assert_has_web1(archive: &Path, directory: &Path) {
     unpack(archive, directory);
     let now_ms = crate::support::proxy::now_ms();
     let (journal, _) = JournalHandle::open(directory, HistoryLimits::STANDARD, now_ms).unwrap();
-    assert!(!journal.history(&"web1.example.net".parse().unwrap()).is_empty());
+    assert_ne!(journal.history(&"web1.example.net".parse().unwrap()), []);
 }
