@@ -63,12 +63,7 @@ pub(super) fn operations() -> [Operation; 4] {
             "accept",
             "Admit a machine, and bind a server name to its host key",
             &["/hosts/{name}/accept"],
-            button(
-                ButtonPlace::Pending { done: "The name is now bound to this machine's host key." },
-                "Accept",
-                "primary",
-                true,
-            ),
+            button(ButtonPlace::Pending { done: "The machine was accepted." }, "Accept", "primary", true),
             accept,
         ),
     ]
@@ -205,7 +200,7 @@ fn parse_label(text: &str) -> Option<(&str, &str)> {
     is_valid.then_some((name, value))
 }
 
-fn parse_labels(texts: &[String]) -> Result<Labels, ApiError> {
+pub(crate) fn parse_labels(texts: &[String]) -> Result<Labels, ApiError> {
     let usage = format!(
         "specify up to {MAX_LABELS} labels as NAME=VALUE, each at most {MAX_LABEL_BYTES} bytes long; a name may only \
          contain letters, digits and `_`"

@@ -95,7 +95,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, ApiError>
     if text.is_empty() {
         return bad_input(
             &at,
-            "this field is required, because every change is logged with a name and a reason",
+            "a value is required, because every change is logged with a name and a reason",
         );
     }
     if text.chars().any(char::is_control) {

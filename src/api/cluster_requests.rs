@@ -147,13 +147,14 @@ impl ClusterRequest {
         history.sort_by_key(|attempt| attempt.record.began_ms);
         let details = reports.iter_mut().filter_map(|report| report.details.take()).reduce(latest_details);
         let clock_skew = reports.iter_mut().find_map(|report| report.clock_skew.take());
+        let waiting_request = reports.iter_mut().find_map(|report| report.waiting_request.take());
 
         // The lowest rank is that of the instance that works on the server, or has done so.
         let best = reports
             .into_iter()
             .min_by_key(|report| (report.now.is_none(), report.now.as_ref().map(HostView::rank)));
         match best {
-            Some(best) => Ok(HostReport { history, details, clock_skew, ..best }),
+            Some(best) => Ok(HostReport { history, details, waiting_request, clock_skew, ..best }),
             None => own,
         }
     }

@@ -88,7 +88,7 @@ pub(super) async fn forget(
     let ForgetRequest { name, state, cause, match_case, dry_run } = request;
     let has_filter = state.is_some() || cause.is_some();
     if name.is_none() && !has_filter {
-        return bad_input("/name", "this field is missing: specify a server name, a `state` or a `cause`");
+        return bad_input("/name", "specify a server name, or select servers with `state` or `cause`");
     }
     check_cause(cause.as_deref(), &[])?;
 

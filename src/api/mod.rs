@@ -43,7 +43,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
+pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file, parse_labels};
 pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub(crate) use self::client::{HOSTS_PER_MESSAGE, Peers};
 pub(crate) use self::cluster_requests::{joined_overview, run_for_cluster};

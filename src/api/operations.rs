@@ -13,6 +13,7 @@ use quartermaster_actors::model::{
     AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, PreflightReason, PreflightResult,
     RenewalCondition,
 };
+use quartermaster_actors::renewal::WaitingRequest;
 use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_common::suggest::near;
 use quartermaster_proto::choria::Identity;
@@ -111,7 +112,7 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
                 "Retry one server now, or all that fail with the same cause",
                 &["/hosts/{name}/retry", "/failures/{cause}/retry"],
                 Some(Button {
-                    place: ButtonPlace::NotServing { done: "The server is being retried." },
+                    place: ButtonPlace::NotServing { done: "A retry was requested." },
                     label: "Retry now",
                     class: "primary",
                     needs_reason: false,
@@ -126,7 +127,7 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
                 "Provision running servers again, within the failure limit",
                 &["/reprovision"],
                 Some(Button {
-                    place: ButtonPlace::InService { done: "The server will be reprovisioned." },
+                    place: ButtonPlace::InService { done: "Reprovisioning was requested." },
                     label: "Reprovision…",
                     class: "primary",
                     needs_reason: false,
@@ -198,6 +199,9 @@ struct RetryRequest {
     name: Option<String>,
     /// All servers that are retrying or failed with this cause or reason, except those that need an operator's decision.
     cause: Option<String>,
+    /// With `cause`: only the servers with exactly these names.
+    #[schema(value_type = Vec<String>, required = false)]
+    names: Option<Vec<String>>,
 }
 
 /// Name and version of an instance.
@@ -283,6 +287,9 @@ pub(crate) struct HostReport {
     /// instance has a fleet connection.
     #[serde(default)]
     pub conditions: Vec<RenewalCondition>,
+    /// The reprovision request that is waiting for this server. Missing if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_request: Option<WaitingRequest>,
     /// Fingerprint of the SSH host key that was verified at the last provisioning. Null if none was verified.
     #[serde(default)]
     pub proven_key: Option<String>,
@@ -455,6 +462,7 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
         details,
         preflight,
         conditions: api.tracker.forecaster.conditions(&identity),
+        waiting_request: api.tracker.renewal.waiting_request(&identity),
         proven_key,
         protection,
         clock_skew: api.tracker.clock_skew_of(&identity),
@@ -488,11 +496,13 @@ async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, 
 
 async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
     match (request.name, request.cause) {
+        (Some(_), None) if request.names.is_some() => bad_input("/names", "this field requires `cause`"),
         (Some(name), None) => retry_host(&api, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
+            let among = request.names.as_deref().map(exact_names).transpose()?;
             api.tracker.reload_providers();
-            let retried = api.scheduler.retry_cause(&cause).await?;
+            let retried = api.scheduler.retry_cause(&cause, among.as_ref()).await?;
 
             let is_of_running = retried.hosts == 0 && PreflightReason::from_name(&cause).is_some();
             let warning = is_of_running.then(|| {
@@ -511,6 +521,11 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
         ),
         (Some(_), Some(_)) => bad_input("/cause", "specify either `name` or `cause`"),
     }
+}
+
+fn exact_names(names: &[String]) -> Result<BTreeSet<Identity>, ApiError> {
+    let parsed: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
+    parsed.or_else(|error| bad_input("/names", error.to_string()))
 }
 
 async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiError> {

@@ -48,7 +48,7 @@ impl Denied {
             Self::NoToken => "a token is required, see docs/control.md#access",
             Self::WrongToken => "the token is wrong",
             Self::ReadOnly => "the read token does not allow changes; use the admin token",
-            Self::ForeignForm => "the form does not belong to this session: reload the page and try again",
+            Self::ForeignForm => "the form does not belong to this session: open its page and try again",
             Self::ChangesDisabled => {
                 "changes are disabled: no admin token is configured (`web.admin_token_file`)"
             }
@@ -279,13 +279,13 @@ impl AccessControl {
         }
     }
 
-    /// Creates a session for a token from the login form. Returns the `Set-Cookie` header.
+    /// Creates a session for a token from the login form. Returns the digest of its ID, and the `Set-Cookie` header.
     pub(super) async fn login(
         &self,
         request: &HttpRequest,
         token: &str,
         who: &str,
-    ) -> Result<String, Denied> {
+    ) -> Result<(SecretDigest, String), Denied> {
         self.check_host(request)?;
         if !is_same_site_request(request) {
             return Err(Denied::ForeignForm);
@@ -303,7 +303,7 @@ impl AccessControl {
         self.sessions.lock().open(&id, csrf, who, permission, presented, Instant::now());
 
         tracing::info!(component = "web", address = %address(request), who, right = ?permission, "Logged in");
-        Ok(cookie)
+        Ok((SecretDigest::of(id.as_bytes()), cookie))
     }
 
     /// Ends the session. Returns the `Set-Cookie` header that deletes the cookie.
@@ -365,6 +365,11 @@ impl AccessControl {
                 None
             }
         }
+    }
+
+    /// Whether the browser has had a session, which may have ended.
+    pub(super) fn has_session_cookie(&self, request: &HttpRequest) -> bool {
+        self.session_id_of(request).is_some()
     }
 
     fn session_id_of<'a>(&self, request: &'a HttpRequest) -> Option<&'a str> {

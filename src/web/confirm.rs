@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::api::{ApiError, ChangeReport, HostReport, InvitationsReport, RequestFields, SelectedHosts};
+use crate::api::{
+    ApiError, ChangeReport, HostReport, InvitationsReport, RequestFields, SelectedHosts, parse_labels,
+};
 
 /// What a request would do now.
 #[derive(Debug, Serialize)]
@@ -68,7 +70,9 @@ impl Consequence {
                 let previous_key = bound_key.filter(|bound| Some(bound) != key.as_ref());
 
                 let labels = fields.get("labels").and_then(Value::as_array).into_iter().flatten();
-                let labels = labels.filter_map(Value::as_str).map(str::to_owned).collect();
+                let labels: Vec<_> = labels.filter_map(Value::as_str).map(str::to_owned).collect();
+                // A mistake is shown before the confirmation, which has no field to correct it.
+                parse_labels(&labels)?;
                 Some(Self::Accept { host, key, previous_key, labels, may_be_removed: removed })
             }
             "uninvite" => Some(Self::of_uninvite(state.ask("invitations", &()).await?, text("id"))),

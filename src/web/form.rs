@@ -1,8 +1,15 @@
-//! Reads the forms that are sent to `/change`, and turns them into the request of an operation.
+//! Reads the forms that are sent to `/change`, and turns them into the request of an operation. Errors in
+//! such a request are put in the words of the form again.
 
-use crate::api::{Button, Operation, RequestFields, find_operation};
+use quartermaster_common::page::in_url;
+use quartermaster_common::text;
+
+use super::list::HostList;
+use super::login::own_page;
+use crate::api::{ApiError, Button, ButtonPlace, Operation, RequestFields, find_operation};
 
 /// The inputs of a form that was sent to `/change`, as names and values.
+#[derive(Clone, Default)]
 pub(super) struct ChangeForm(pub Vec<(String, String)>);
 
 /// The change that a form asks for.
@@ -13,12 +20,56 @@ pub(super) struct RequestedChange {
     /// Whether a destructive change has to be confirmed first. The forms of our pages ask for that; programs that
     /// post to `/change` don't.
     pub wants_confirmation: bool,
+    /// The address of the page that has the form.
+    pub page: String,
+    /// The list of servers to which a bulk retry is limited.
+    pub filter: Option<HostList>,
+}
+
+/// Invalid input, with everything that was entered into its form.
+pub(super) struct Mistake {
+    pub operation: &'static str,
+    /// The invalid field of the request.
+    pub field: String,
+    pub text: String,
+    pub form: ChangeForm,
+}
+
+impl Mistake {
+    /// `None` if the error is not about the input.
+    pub(super) fn of(operation: &'static str, form: &ChangeForm, error: &ApiError) -> Option<Self> {
+        let field = error.at()?.strip_prefix('/')?.to_owned();
+        Some(Self { operation, field, text: error_text(error), form: form.clone() })
+    }
+}
+
+/// The message of an error, with the label of an invalid input instead of the name of its field.
+pub(super) fn error_text(error: &ApiError) -> String {
+    let ApiError::BadInput { at, what } = error else { return text::chain(error) };
+    let label = match at.trim_start_matches('/') {
+        "why" => "Reason",
+        "who" => "Your name",
+        "name" | "names" | "text" => "Name",
+        "uses" => "Number of machines",
+        "valid_for" => "Valid for",
+        "labels" => "Labels",
+        "key" => "Host key",
+        "cause" => "Cause",
+        "expires_within" => "Expires within",
+        _ => return what.clone(),
+    };
+    format!("{label}: {what}")
 }
 
 impl ChangeForm {
     /// The value of an input; empty if it is missing.
     pub(super) fn value(&self, name: &str) -> &str {
-        self.0.iter().find(|(input, _)| input == name).map_or("", |(_, value)| value.trim())
+        self.entered(name).unwrap_or_default().trim()
+    }
+
+    /// The value of an input as it was typed.
+    pub(super) fn entered(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(input, _)| input == name).map(|(_, value)| value.as_str())
     }
 
     /// The inputs that say what to do, which a confirmation has to repeat.
@@ -26,7 +77,8 @@ impl ChangeForm {
         self.0.iter().filter(|(name, _)| !["csrf", "why", "confirmed"].contains(&name.as_str()))
     }
 
-    /// The whole request of the user `who`; `None` if the form names no operation that has a button.
+    /// The whole request of the user `who`; `None` if the form names no operation that has a button, or an invalid
+    /// filter.
     pub(super) fn request(&self, who: &str) -> Option<RequestedChange> {
         let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
 
@@ -40,6 +92,11 @@ impl ChangeForm {
         for (name, value) in &self.0 {
             change.add_field(name, value.trim());
         }
+
+        if let Some(query) = self.entered("filter") {
+            change.filter = Some(HostList::from_query(query)?);
+        }
+        change.page = own_page(self.value("page")).map_or_else(|| change.default_page(), str::to_owned);
         Some(change)
     }
 }
@@ -61,7 +118,26 @@ impl RequestedChange {
         if let Some(selector) = selector {
             fields.insert(selector.to_owned(), value.into());
         }
-        Some(Self { operation, button: operation.button?, fields, wants_confirmation: unprefixed.is_some() })
+        let wants_confirmation = unprefixed.is_some();
+        Some(Self {
+            operation,
+            button: operation.button?,
+            fields,
+            wants_confirmation,
+            page: String::new(),
+            filter: None,
+        })
+    }
+
+    /// The page of a form that doesn't name one in its input `page`.
+    fn default_page(&self) -> String {
+        let host = self.fields.get("name").and_then(|name| name.as_str());
+        match (self.button.place, &self.filter, host) {
+            (ButtonPlace::Invitations, ..) => "/invitations".to_owned(),
+            (_, Some(list), _) => list.url(list.order),
+            (_, _, Some(host)) => format!("/hosts/{}", in_url(host)),
+            _ => "/".to_owned(),
+        }
     }
 
     /// Adds an input that is a further field: `field.NAME` for every operation that has it, or `OPERATION.NAME` for

@@ -1,17 +1,20 @@
 //! Selects and sorts the servers that the page `/hosts` lists.
 //!
-//! The operation `hosts` only knows the order of names. For any other order, all its pages are read, and the first
-//! rows are kept. So a server is sorted by the row that is shown, also if several instances know it.
+//! The operation `hosts` only knows the order of names, and not which renewals are blocked. For any other order, and for
+//! that filter, all its pages are read, and the first rows are kept. So a server is sorted by the row that is shown,
+//! also if several instances know it.
 
 use std::cmp::Ordering;
 
+use actix_web::web::Query;
 use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_actors::scheduler::{HostQuery, HostView};
 use quartermaster_common::page::in_url;
+use quartermaster_proto::choria::Identity;
 use serde::Deserialize;
 
 use super::WebState;
-use super::pages::{Part, hosts_parts};
+use super::pages::{Part, ServerMarks, hosts_parts, unknown_hosts_parts};
 use crate::api::{ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -130,6 +133,8 @@ pub(super) struct HostsParameters {
     state: String,
     cause: String,
     expires: String,
+    /// `outdated` or `blocked`.
+    mark: String,
     sort: String,
     /// Where the page begins in the order of names.
     after: String,
@@ -139,7 +144,7 @@ pub(super) struct HostsParameters {
 
 impl HostsParameters {
     pub(super) fn list(self) -> Result<HostList, InvalidParameter> {
-        let Self { q, state, cause, expires, sort, after, skip } = self;
+        let Self { q, state, cause, expires, mark, sort, after, skip } = self;
         let state = match non_empty(&state) {
             Some(name) => Some(HostState::from_name(&name).ok_or(InvalidParameter::State(name))?),
             None => None,
@@ -148,9 +153,16 @@ impl HostsParameters {
             Some(text) => Order::parse(&text).ok_or(InvalidParameter::Sort)?,
             None => Order::default(),
         };
+        let (outdated, only_blocked) = match mark.trim() {
+            "" => (false, false),
+            "outdated" => (true, false),
+            "blocked" => (false, true),
+            _ => return Err(InvalidParameter::Mark),
+        };
 
         let mut query = HostQuery {
             state,
+            outdated,
             cause: non_empty(&cause),
             expires_within: non_empty(&expires),
             ..HostQuery::default()
@@ -162,11 +174,12 @@ impl HostsParameters {
             query.text = non_empty(&q);
         }
 
-        if order == Order::default() {
-            query.after = non_empty(&after);
-            return Ok(HostList { query, order, skip: 0 });
+        let mut list = HostList { query, only_blocked, order, skip };
+        if list.is_paged_by_name() {
+            list.query.after = non_empty(&after);
+            list.skip = 0;
         }
-        Ok(HostList { query, order, skip })
+        Ok(list)
     }
 }
 
@@ -180,6 +193,8 @@ pub(super) enum InvalidParameter {
         "`sort` must be server, state, for, what, expires or seen, with a leading `-` for descending order"
     )]
     Sort,
+    #[error("`mark` must be outdated or blocked")]
+    Mark,
 }
 
 fn non_empty(text: &str) -> Option<String> {
@@ -191,12 +206,33 @@ fn non_empty(text: &str) -> Option<String> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostList {
     pub query: HostQuery,
+    /// Only servers whose renewal is blocked.
+    only_blocked: bool,
     pub order: Order,
-    /// The number of rows on earlier pages, unless the order is the default.
+    /// The number of rows on earlier pages, unless the list is paged by name.
     skip: usize,
 }
 
 impl HostList {
+    /// The opposite of [`Self::parameters`].
+    pub(super) fn from_query(query: &str) -> Option<Self> {
+        Query::<HostsParameters>::from_query(query).ok()?.into_inner().list().ok()
+    }
+
+    /// Whether a page of the operation `hosts` is a page of this list.
+    fn is_paged_by_name(&self) -> bool {
+        self.order == Order::default() && !self.only_blocked
+    }
+
+    /// The value of the query parameter `mark`.
+    pub(super) const fn mark(&self) -> &'static str {
+        match (self.only_blocked, self.query.outdated) {
+            (true, _) => "blocked",
+            (_, true) => "outdated",
+            _ => "",
+        }
+    }
+
     /// The content of the search field.
     pub(super) fn search(&self) -> String {
         self.query.text.clone().unwrap_or_else(|| self.query.names.join(" "))
@@ -208,6 +244,11 @@ impl HostList {
 
     /// The first page of the same servers in this order.
     pub(super) fn url(&self, order: Order) -> String {
+        format!("/hosts?{}", self.parameters(order))
+    }
+
+    /// The filters and this order, as the query of a URL.
+    pub(super) fn parameters(&self, order: Order) -> String {
         let HostQuery { state, cause, expires_within, .. } = &self.query;
         let search = self.search();
         let sort = order.parameter();
@@ -216,18 +257,19 @@ impl HostList {
             ("state", state.map_or("", HostState::name)),
             ("cause", cause.as_deref().unwrap_or_default()),
             ("expires", expires_within.as_deref().unwrap_or_default()),
+            ("mark", self.mark()),
             ("sort", sort.as_str()),
         ];
 
         let given = parameters.into_iter().filter(|(_, value)| !value.is_empty());
         let pairs: Vec<_> = given.map(|(name, value)| format!("{name}={}", in_url(value))).collect();
-        format!("/hosts?{}", pairs.join("&"))
+        pairs.join("&")
     }
 
     /// The page after the one that was `found`, if there is one.
     pub(crate) fn next_url(&self, found: &HostsReport) -> Option<String> {
         let first = self.url(self.order);
-        if self.order == Order::default() {
+        if self.is_paged_by_name() {
             let last = found.page.next.as_ref()?;
             return Some(format!("{first}&after={}", in_url(last.as_str())));
         }
@@ -236,35 +278,67 @@ impl HostList {
         (shown < found.page.total).then(|| format!("{first}&skip={shown}"))
     }
 
-    /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
-    pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, ApiError> {
-        let found = self.find(state).await?;
-        Ok(hosts_parts(self, &found, |host| state.api.tracker.forecaster.of(&host.identity)))
+    /// The live parts of this page. Its marks come from the latest preflight checks of this instance.
+    pub(super) async fn parts(&self, state: &WebState, admin: bool) -> Result<Vec<Part>, ApiError> {
+        match self.find(state).await {
+            Ok(found) => Ok(hosts_parts(self, &found, admin, |host| marks(state, host))),
+            // For example, it is not known yet which servers are outdated. An open page shows them as soon as it is.
+            Err(ApiError::NotNow { state }) => Ok(unknown_hosts_parts(&state)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The names of the servers on all pages.
+    pub(super) async fn all_names(&self, state: &WebState) -> Result<Vec<Identity>, ApiError> {
+        let mut names = Vec::new();
+        self.read_all(state, |hosts, _| names.extend(hosts.into_iter().map(|host| host.identity))).await?;
+        Ok(names)
     }
 
     /// The servers on this page.
     async fn find(&self, state: &WebState) -> Result<HostsReport, ApiError> {
-        if self.order == Order::default() {
+        if self.is_paged_by_name() {
             return state.ask("hosts", &self.query).await;
         }
 
-        let mut query = HostQuery { most: HOSTS_PER_MESSAGE, ..self.query.clone() };
         let mut rows: Vec<HostView> = Vec::new();
         let mut total = 0_usize;
+        let keep_first = |hosts: Vec<HostView>, has_rules| {
+            total += hosts.len();
+            rows.extend(hosts);
+            rows.sort_by(|one, other| self.order.compare(one, other, has_rules));
+            rows.truncate(self.skip.saturating_add(self.query.page_size()));
+        };
+
+        let mut found = self.read_all(state, keep_first).await?;
+        found.page.hosts = rows.into_iter().skip(self.skip).collect();
+        found.page.total = total;
+        found.page.is_approximate = false;
+        Ok(found)
+    }
+
+    /// Passes all servers that match to `take`, in batches, together with `has_rules`. Returns the last response without
+    /// its servers.
+    async fn read_all(
+        &self,
+        state: &WebState,
+        mut take: impl FnMut(Vec<HostView>, bool),
+    ) -> Result<HostsReport, ApiError> {
+        let mut query = HostQuery { most: HOSTS_PER_MESSAGE, after: None, ..self.query.clone() };
         loop {
             let mut found: HostsReport = state.ask("hosts", &query).await?;
-            total += found.page.hosts.len();
-            rows.append(&mut found.page.hosts);
-            rows.sort_by(|one, other| self.order.compare(one, other, found.has_rules));
-            rows.truncate(self.skip.saturating_add(self.query.page_size()));
+            let mut hosts = std::mem::take(&mut found.page.hosts);
+            hosts.retain(|host| !self.only_blocked || marks(state, host).is_blocked);
+            take(hosts, found.has_rules);
 
             query.after = found.page.next.as_ref().map(ToString::to_string);
             if query.after.is_none() {
-                found.page.hosts = rows.into_iter().skip(self.skip).collect();
-                found.page.total = total;
-                found.page.is_approximate = false;
                 return Ok(found);
             }
         }
     }
+}
+
+fn marks(state: &WebState, host: &HostView) -> ServerMarks {
+    ServerMarks::of(host, state.api.tracker.forecaster.of(&host.identity).as_ref())
 }

@@ -21,7 +21,7 @@ use futures::Stream;
 use maud::html;
 use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
-use quartermaster_actors::scheduler::{FleetOverview, RetriedHosts};
+use quartermaster_actors::scheduler::FleetOverview;
 use quartermaster_common::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::access::StreamCredential;
 use super::list::{HostList, HostsParameters};
+use super::outdated::OutdatedParameters;
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
@@ -184,6 +185,8 @@ pub(super) async fn keep_updated(app: Weak<WebApp>, mut run_state: RunStateRecei
 
         if is_tick {
             app.sample_rates();
+            // A secret that nobody has fetched must not stay in memory.
+            app.outcomes.lock().expire(Instant::now());
         }
         let has_viewers = app.live.viewers.available_permits() < MAX_VIEWERS;
         if has_viewers {
@@ -197,23 +200,11 @@ pub(super) async fn keep_updated(app: Weak<WebApp>, mut run_state: RunStateRecei
 #[serde(default)]
 pub(super) struct FleetParameters {
     range: String,
-    /// After a retry of failing servers: how many are retried.
-    retried: Option<usize>,
-    /// How many are not, because each needs an operator's decision.
-    undecided: usize,
-    /// The instance stopped responding before it had reached all of them.
-    unfinished: bool,
 }
 
 impl FleetParameters {
     pub(super) fn range(&self) -> Range {
         Range::parse(&self.range).unwrap_or(Range::HOUR)
-    }
-
-    /// The result of a retry, which the redirect passes on.
-    pub(super) fn retried(&self) -> Option<RetriedHosts> {
-        let Self { undecided, unfinished, .. } = *self;
-        self.retried.map(|hosts| RetriedHosts { hosts, undecided, unfinished })
     }
 }
 
@@ -224,7 +215,7 @@ pub(super) enum LiveView {
     Fleet(Range),
     Hosts(Box<HostList>),
     Host(String),
-    Outdated,
+    Outdated(OutdatedParameters),
     Invitations,
     Removed,
     /// A page on which only the header and the health summary change.
@@ -242,25 +233,15 @@ impl LiveView {
         let state = &app.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &app.live.rates.lock().of(*range)))],
-            Self::Hosts(list) => list.parts(state).await?,
+            Self::Hosts(list) => list.parts(state, admin).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
-            Self::Outdated => {
-                let tracker = &state.api.tracker;
-                let groups = tracker.forecaster.groups(&tracker.forecaster.servers(), NAMES_PER_GROUP);
-                pages::outdated_parts(
-                    groups,
-                    tracker.forecaster.summary().not_checked,
-                    tracker.view().is_partial,
-                )
-            }
+            Self::Outdated(shown) => shown.parts(state),
             Self::Invitations => pages::invitations_parts(&state.ask("invitations", &()).await?, admin),
             Self::Removed => pages::removed_parts(&state.ask("removed", &()).await?),
             Self::Header => Vec::new(),
         })
     }
 }
-
-const NAMES_PER_GROUP: usize = 5;
 
 /// Some pages read the whole fleet. So before a page's own parts are rendered again, it waits this many times as long
 /// as the last rendering took, up to [`MAX_PAUSE`].
@@ -321,8 +302,12 @@ pub(super) async fn host(
 }
 
 /// `/events/outdated`
-pub(super) async fn outdated(app: web::Data<WebApp>, request: HttpRequest) -> HttpResponse {
-    events(app, &request, LiveView::Outdated).await
+pub(super) async fn outdated(
+    app: web::Data<WebApp>,
+    request: HttpRequest,
+    parameters: web::Query<OutdatedParameters>,
+) -> HttpResponse {
+    events(app, &request, LiveView::Outdated(parameters.into_inner())).await
 }
 
 /// `/events/invitations`

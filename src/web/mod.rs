@@ -7,24 +7,32 @@
 mod access;
 mod api;
 mod browse;
+mod change;
 mod confirm;
+mod feedback;
 mod form;
 mod list;
 mod live;
+mod login;
+mod outdated;
 pub(crate) mod pages;
 mod rate;
 mod reprovision;
+mod retry;
 mod routes;
 mod sessions;
 #[cfg(test)]
 mod tests;
+mod visit;
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Instant;
 
 use actix_rt::Arbiter;
 use actix_web::web;
+use parking_lot::Mutex;
 use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_common::http::serve_http;
 use serde::Serialize;
@@ -33,7 +41,9 @@ use serde_json::Value;
 
 use self::access::AccessControl;
 pub(crate) use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
+use self::feedback::{Outcome, Outcomes};
 use self::live::LivePages;
+use self::sessions::SecretDigest;
 use crate::api::{ApiContext, ApiError, Operation, OperationFuture, RequestFields, Via, find_operation};
 use crate::config::ListenAddress;
 
@@ -77,9 +87,15 @@ struct WebApp {
     pub state: WebState,
     pub access: AccessControl,
     pub live: LivePages,
+    pub outcomes: Mutex<Outcomes>,
 }
 
 impl WebApp {
+    /// Keeps the outcome of a form until this session loads `page`.
+    fn keep_outcome(&self, session: SecretDigest, page: &str, outcome: Outcome) {
+        self.outcomes.lock().keep(session, page, outcome, Instant::now());
+    }
+
     /// Audits a change that was requested with the read token, which names nobody.
     async fn note_refusal(&self, operation: &'static Operation, fields: &RequestFields) {
         self.state.api.note_refusal(operation.name, fields, "the read token", Via::Web).await;
@@ -131,7 +147,8 @@ impl BoundWeb {
     ) -> Result<Arbiter, WebError> {
         let port = self.addresses.first().map_or(0, SocketAddr::port);
         let access = AccessControl::new(state.access.clone(), port);
-        let app = web::Data::new(WebApp { state, access, live: LivePages::new() });
+        let app =
+            web::Data::new(WebApp { state, access, live: LivePages::new(), outcomes: Mutex::default() });
         actix_rt::spawn(live::keep_updated(Arc::downgrade(&app), app.state.api.control.subscribe()));
 
         let routes = move |service: &mut web::ServiceConfig| {

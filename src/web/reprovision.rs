@@ -23,17 +23,18 @@ pub(super) struct Reprovision<'a> {
 }
 
 impl Reprovision<'_> {
-    /// Returns the report of the request, or of the dry run if that is not confirmed.
-    pub(super) async fn run(&self, state: &WebState) -> Result<ChangeReport, ApiError> {
-        let names = [self.host];
-        let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN_REASON});
-        let checked: ChangeReport = state.ask("reprovision", &dry_run).await?;
+    pub(super) async fn dry_run(&self, state: &WebState) -> Result<ChangeReport, ApiError> {
+        let request = json!({"names": [self.host], "dry_run": true, "who": self.who, "why": DRY_RUN_REASON});
+        state.ask("reprovision", &request).await
+    }
 
-        let is_confirmed = accepted(&checked).is_some_and(|receipt| digest(receipt) == self.confirmed);
-        if !is_confirmed {
-            return Ok(checked);
-        }
-        state.ask("reprovision", &json!({"names": names, "who": self.who, "why": self.why})).await
+    /// Whether the admin has confirmed the result of this dry run.
+    pub(super) fn confirms(&self, checked: &ChangeReport) -> bool {
+        accepted(checked).is_some_and(|receipt| digest(receipt) == self.confirmed)
+    }
+
+    pub(super) async fn send(&self, state: &WebState) -> Result<ChangeReport, ApiError> {
+        state.ask("reprovision", &json!({"names": [self.host], "who": self.who, "why": self.why})).await
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::future::{Ready, ready};
 
+use actix_web::body::MessageBody;
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue, WWW_AUTHENTICATE};
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
@@ -12,8 +13,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::access::Denied;
-use super::pages::{DIAGRAM, DIAGRAM_URL};
-use super::{WebApp, api, browse, live};
+use super::pages::PICTURES;
+use super::{WebApp, api, browse, change, live, login};
 use crate::api::ApiError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
@@ -24,8 +25,14 @@ const MAX_BODY: usize = 16 * 1024;
 
 const SCRIPT: &str = include_str!("assets/app.js");
 
-/// Registers all paths of the listener. `browse` serves the pages, `live` their updates, and `api` the JSON API.
+/// Registers all paths of the listener. `browse` serves the pages, `live` their updates, `change` their forms, and
+/// `api` the JSON API.
 pub(super) fn configure(service: &mut web::ServiceConfig) {
+    for picture in PICTURES {
+        let serve = || asset(picture.content_type, picture.bytes);
+        service.service(page(&format!("/{}", picture.path)).route(web::to(serve)));
+    }
+
     service
         .app_data(web::FormConfig::default().limit(MAX_BODY))
         .app_data(web::PayloadConfig::new(MAX_BODY))
@@ -36,17 +43,17 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/removed").route(web::to(browse::removed)))
         .service(page("/invitations").route(web::to(browse::invitations)))
         .service(page("/runbook").route(web::to(browse::runbook)))
-        .service(page(DIAGRAM_URL).route(web::to(|| asset("image/svg+xml", DIAGRAM))))
+        .service(page("/docs").route(web::to(browse::manual)))
         .service(page("/docs/{name:.*}").route(web::to(browse::manual)))
         .service(
             web::resource("/login")
-                .route(web::get().to(browse::login_page))
-                .route(web::head().to(browse::login_page))
-                .route(web::post().to(browse::login))
+                .route(web::get().to(login::login_page))
+                .route(web::head().to(login::login_page))
+                .route(web::post().to(login::login))
                 .route(web::to(|| wrong_method("GET, HEAD, POST"))),
         )
-        .service(form("/logout").route(web::to(browse::logout)))
-        .service(form("/change").route(web::to(browse::change)))
+        .service(form("/logout").route(web::to(login::logout)))
+        .service(form("/change").route(web::to(change::change)))
         .service(
             web::resource("/events")
                 .to(async || plain(StatusCode::GONE, "`/events` was removed: use `/events/`")),
@@ -84,8 +91,8 @@ fn form(path: &str) -> Resource {
     web::resource(path).route(web::route().guard(other).to(|| wrong_method("POST")))
 }
 
-fn asset(content_type: &'static str, text: &'static str) -> Ready<HttpResponse> {
-    ready(HttpResponse::Ok().insert_header((CACHE_CONTROL, "no-cache")).content_type(content_type).body(text))
+fn asset(content_type: &'static str, body: impl MessageBody + 'static) -> Ready<HttpResponse> {
+    ready(HttpResponse::Ok().insert_header((CACHE_CONTROL, "no-cache")).content_type(content_type).body(body))
 }
 
 async fn metrics(app: web::Data<WebApp>) -> HttpResponse {

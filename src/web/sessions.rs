@@ -37,7 +37,7 @@ impl SecretDigest {
 #[derive(Clone)]
 pub(super) struct LoginSession {
     /// Digest of the ID in the cookie.
-    id: SecretDigest,
+    pub id: SecretDigest,
     /// The CSRF token in the session's forms.
     pub csrf: String,
     /// The name that the user entered.

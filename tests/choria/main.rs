@@ -45,6 +45,7 @@ mod slow {
     pub mod trust;
     mod two_networks;
     pub mod upgrades;
+    mod web;
 
     use super::{first_server, support};
 }

@@ -34,7 +34,9 @@ pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod window;
 
-pub use self::requests::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
+pub use self::requests::{
+    LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt, WaitingRequest,
+};
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -389,4 +389,31 @@ impl Renewal {
         progress.stuck = stuck.into_list();
         progress
     }
+
+    /// The operator's request for this server, until the server is sent back to provisioning mode.
+    pub fn waiting_request(&self, host: &Identity) -> Option<WaitingRequest> {
+        // The digest must be read before the lock is taken.
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
+        let state = self.store.lock();
+        let record = state.records.get(host).filter(|record| !record.is_reprovisioning())?;
+        let request = record.request?;
+
+        let fleet = self.fleet_state(&state, &digest);
+        let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
+        let reason = obstacle.unwrap_or_else(|| match state.decision(host, &fleet, now) {
+            Some(RenewalDecision::Wait { because, .. }) => because.to_string(),
+            _ => WaitReason::Queued.to_string(),
+        });
+        Some(WaitingRequest { requested: request.at.seconds().0, reason })
+    }
+}
+
+/// An operator's reprovision request that has not been carried out yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WaitingRequest {
+    /// Time of the request, in Unix seconds.
+    pub requested: i64,
+    /// Why the request is waiting.
+    pub reason: String,
 }

@@ -84,14 +84,21 @@ impl SchedulerHandle {
         self.call(move |scheduler, ctx| scheduler.retry_pending(&identity, ctx)).await
     }
 
-    /// Retries all servers that fail with this cause, except those that need an operator's decision.
-    pub async fn retry_cause(&self, cause: &str) -> Result<RetriedHosts, AskError> {
+    /// Retries all servers that fail with this cause, except those that need an operator's decision. With `among`, other
+    /// servers are left alone.
+    pub async fn retry_cause(
+        &self,
+        cause: &str,
+        among: Option<&BTreeSet<Identity>>,
+    ) -> Result<RetriedHosts, AskError> {
         // Each batch only takes servers that failed before this time, so that a server that fails again during the
         // command is not retried and counted twice.
         let before = now();
         in_batches(|| {
-            let cause = cause.to_owned();
-            self.call(move |scheduler, ctx| scheduler.retry_cause(&cause, before, RETRY_BATCH, ctx))
+            let (cause, among) = (cause.to_owned(), among.cloned());
+            self.call(move |scheduler, ctx| {
+                scheduler.retry_cause(&cause, among.as_ref(), before, RETRY_BATCH, ctx)
+            })
         })
         .await
     }

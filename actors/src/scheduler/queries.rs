@@ -289,6 +289,7 @@ impl Scheduler {
     pub(super) fn retry_cause(
         &mut self,
         cause: &str,
+        among: Option<&BTreeSet<Identity>>,
         before: Instant,
         limit: usize,
         ctx: &mut Context<Self>,
@@ -296,7 +297,7 @@ impl Scheduler {
         // The `undecided` ones are only counted. They have left changes on other systems that were not
         // undone, so an operator has to retry them one by one.
         let (hosts, undecided) =
-            self.roster().select_for_bulk_retry(internal_cause_name(cause), before, limit);
+            self.roster().select_for_bulk_retry(internal_cause_name(cause), among, before, limit);
         for identity in &hosts {
             self.requeue(identity);
         }

@@ -104,7 +104,7 @@ impl Scheduler {
         // When the server was last seen according to its record, if another instance has configured it. If this
         // instance has seen the server in provisioning mode after that, the server has returned and the entry stays.
         let Some(configured_ms) = store.configured_elsewhere(host) else { return false };
-        let unseen_for = clocks.now.saturating_duration_since(entry.history.last_seen);
+        let unseen_for = clocks.now.saturating_duration_since(entry.last_present());
         let Ok(unseen_ms) = i64::try_from(unseen_for.as_millis()) else { return true };
 
         let last_seen_ms = clocks.wall_ms - unseen_ms;

@@ -333,9 +333,9 @@ async fn all_hosts_that_fail_for_one_cause_are_tried_again_at_once() {
         }
         site.until(MINUTE, |site| site.scheduler.snapshot().counts.retrying == 1200).await;
         let runs = site.helper.runs();
-        assert_eq!(site.scheduler.retry_cause("jwt").await.unwrap(), RetriedHosts::default());
+        assert_eq!(site.scheduler.retry_cause("jwt", None).await.unwrap(), RetriedHosts::default());
         assert_eq!(
-            site.scheduler.retry_cause("helper").await.unwrap(),
+            site.scheduler.retry_cause("helper", None).await.unwrap(),
             RetriedHosts { hosts: 1200, ..RetriedHosts::default() }
         );
         site.until(MINUTE / 4, |site| site.helper.runs() == runs + 1200).await;
@@ -363,7 +363,7 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
         for (cause, expected) in [("helper", 0), ("internal", 0), ("deferred", 1)] {
             let query = HostQuery { cause: Some(cause.to_owned()), ..HostQuery::default() };
             assert_eq!(site.scheduler.hosts(query).await.unwrap().total, expected, "{cause}");
-            assert_eq!(site.scheduler.retry_cause(cause).await.unwrap().hosts, expected, "{cause}");
+            assert_eq!(site.scheduler.retry_cause(cause, None).await.unwrap().hosts, expected, "{cause}");
         }
     })
     .await;

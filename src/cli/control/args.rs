@@ -175,12 +175,15 @@ fn given_fields(operation: &'static Operation, matches: &ArgMatches) -> RequestF
 }
 
 /// The fields that the user can set. `diff` only offers `names`, because it fetches all pages by itself.
-/// Times and `match_case` are added when the request is sent.
-fn fields_with_options(operation: &'static Operation) -> impl Iterator<Item = &'static RequestField> {
+/// Times and `match_case` are added when the request is sent. Only the web UI limits `retry` to a list of `names`.
+pub(super) fn fields_with_options(
+    operation: &'static Operation,
+) -> impl Iterator<Item = &'static RequestField> {
     let fields = operation
         .fields
         .iter()
         .filter(|field| ![SENT_MS, SINCE_MS, MATCH_CASE, KEEP_RUNNING].contains(&field.name.as_ref()));
+    let fields = fields.filter(|field| (operation.name, field.name.as_str()) != ("retry", "names"));
     fields.filter(|field| operation.name != "diff" || field.name == "names")
 }
 
@@ -221,7 +224,7 @@ fn subcommand_for(operation: &'static Operation) -> Command {
 }
 
 /// Names of hosts and IDs are positional arguments, all other fields are options.
-fn argument(field: &'static RequestField) -> Arg {
+pub(super) fn argument(field: &'static RequestField) -> Arg {
     let name = field.name.as_str();
     let arg = Arg::new(name).required(field.is_required).value_name(field.value_name.as_str());
     let arg = arg.help(field.description.trim_end_matches('.'));

@@ -303,6 +303,10 @@ impl<'a> Instances<'a> {
             }
         }
 
+        for error in replies.iter_mut().filter_map(|reply| reply.body.as_mut().err()) {
+            super::flags::name_flags(operation, error);
+        }
+
         replies.sort_by(|a, b| a.instance.cmp(&b.instance));
         let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
         if replies.is_empty() && silent.is_empty() {

@@ -184,6 +184,14 @@ pub(super) fn host(report: &HostReport) -> String {
         Some(now) => write_current_state(&mut out, now, report.removed),
     }
 
+    if let Some(request) = &report.waiting_request {
+        let _ = writeln!(
+            out,
+            "  reprovision request waiting since {}: {}",
+            rfc3339(request.requested),
+            request.reason
+        );
+    }
     if let Some(skew) = &report.clock_skew {
         let _ = writeln!(out, "  {skew}\n  {fix}: {}", ClockSkew::FIX);
     }

@@ -10,6 +10,7 @@ mod args;
 mod ask;
 mod candidate;
 mod diff;
+mod flags;
 mod former_admins;
 mod health_summary;
 mod hosts;

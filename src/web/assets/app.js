@@ -1,8 +1,12 @@
 // Live updates: updates the parts of the page that have changed. Without this script, pages have to be refreshed manually.
 "use strict";
 (() => {
-  // Remove the result of a change from the URL, so that a refresh doesn't show it again.
-  if (/[?&](retried|done)=/.test(location.search)) history.replaceState(null, "", location.pathname);
+  // A double click would send a form twice, and create two invitations, for example.
+  let sentAt = -Infinity;
+  addEventListener("submit", (event) => {
+    if (event.timeStamp - sentAt < 1000) event.preventDefault();
+    else sentAt = event.timeStamp;
+  });
   if (document.body.dataset.page !== "live" || !window.EventSource) return;
   // The only Trusted Types policy. All HTML comes from our own /events, which escapes every value.
   const gate = window.trustedTypes
@@ -10,7 +14,8 @@
     : { createHTML: (markup) => markup };
   const light = document.getElementById("live");
   const later = new Map();
-  let heard = Date.now();
+  const loaded = Date.now();
+  let heard = loaded;
   let source = null;
 
   // Nothing may move between the press of a button or finger and its click. A tap's click comes after its release.
@@ -97,6 +102,8 @@
     light.textContent = lost ? `no updates for ${silent} s` : "live";
     document.body.classList.toggle("stale", lost);
     for (const [id, markup] of [...later]) put(id, markup);
+    // By now, the rest of the page shows what has become of an action.
+    if (Date.now() - loaded > 60000) for (const one of document.querySelectorAll(".receipt")) isUsed(one) || one.remove();
   };
 
   const connect = () => {

@@ -2,13 +2,15 @@
 //!
 //! Each action has a form of its own, so Enter in a field can only submit that field's action. A button that depends
 //! on the state is a live part, whose ID is the name of its operation. Its form is not, because it has the CSRF
-//! token.
+//! token. After a mistake, the form is not updated at all, so that it keeps what was entered.
 
 use maud::{Html, html};
 use quartermaster_common::page::Text;
 
+use super::draft::Draft;
 use super::{Part, csrf, part};
 use crate::api::{Button, ButtonPlace, OPERATIONS};
+use crate::web::list::HostList;
 use crate::web::sessions::LoginSession;
 
 /// The names of the operations whose buttons are in these places, with the buttons.
@@ -24,15 +26,24 @@ pub(super) fn form(session: &LoginSession, inputs: &Html) -> Html {
     html! { form.action action="/change" method="post" { (csrf(session)) (inputs) } }
 }
 
-/// The form around the live part of an operation.
-pub(super) fn live_form(session: &LoginSession, operation: &str, parts: &[Part]) -> Html {
+/// The form around the live part of an operation. After a mistake, it has the result of `inputs` instead.
+pub(super) fn live_form(
+    session: &LoginSession,
+    operation: &str,
+    parts: &[Part],
+    draft: &Draft,
+    inputs: impl FnOnce(&Draft) -> Html,
+) -> Html {
+    if draft.has_mistake() {
+        return form(session, &html! { (draft.error()) (inputs(draft)) });
+    }
     form(session, &html! { div id=(operation) { (part(parts, operation)) } })
 }
 
 /// The button of an operation that concerns the instance, with a field for the reason if it needs one.
-pub(super) fn instance_button(operation: &str, button: Button) -> Html {
+pub(super) fn instance_button(operation: &str, button: Button, draft: &Draft) -> Html {
     html! {
-        @if button.needs_reason { (reason_field(&format!("reason to {operation}"))) }
+        @if button.needs_reason { (reason_field(draft, &format!("reason to {operation}"))) }
         button class=(button.class) name="do" value=(operation) { (button.label) }
     }
 }
@@ -49,21 +60,19 @@ pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Html {
     }
 }
 
-/// A page has at most one of these fields.
-pub(super) fn reason_field(placeholder: &str) -> Html {
-    html! {
-        label.reason for="why" {
-            "Reason " input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder);
-        } " "
-    }
+pub(super) fn reason_field(draft: &Draft, placeholder: &str) -> Html {
+    html! { label.reason for="why" { "Reason " (draft.reason("", Some(placeholder), false)) } " " }
 }
 
-/// A form that retries all servers with a failure cause.
-pub(super) fn retry_all(session: &LoginSession, cause: &str) -> Html {
+/// The form that retries the servers of a list. Its button is a live part, because it has their number.
+pub(super) fn retry_all(session: &LoginSession, list: &HostList, parts: &[Part], draft: &Draft) -> Html {
     html! {
         form.controls action="/change" method="post" {
-            (csrf(session)) (reason_field("optional"))
-            button.primary name="cause" value=(Text(cause)) { "Retry all with this cause" }
+            (csrf(session)) (draft.error())
+            // It is percent-encoded, and must not be truncated like a `Text`.
+            input type="hidden" name="filter" value=(list.parameters(list.order));
+            (reason_field(draft, "optional"))
+            div id="retry" { (part(parts, "retry")) }
         }
     }
 }

@@ -7,27 +7,16 @@ use quartermaster_actors::admission::{Labels, ListedInvitation};
 use quartermaster_actors::scheduler::BindingView;
 use quartermaster_common::page::{Text, clock, count};
 
+use super::draft::{Draft, Input};
 use super::overview::{Part, facts};
 use super::{csrf, part, table_head};
-use crate::api::{InvitationsReport, NewInvitation};
+use crate::api::InvitationsReport;
 use crate::web::access::Visitor;
+use crate::web::feedback::Feedback;
 use crate::web::sessions::LoginSession;
 
 fn labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
-}
-
-/// A choice between the absence and the presence of a request's flag.
-pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Html {
-    html! {
-        label {
-            (label) " "
-            select name={ "field." (name) } {
-                option value="" { (off) }
-                option value="true" { (on) }
-            }
-        }
-    }
 }
 
 /// The key that owns a name, and that of a pending machine that asks for it.
@@ -44,11 +33,10 @@ pub(super) fn machine(machine: &BindingView) -> Html {
     facts(&rows)
 }
 
-/// `created` is shown only this once, because its secret is not stored.
 pub(in crate::web) fn invitations(
     report: &InvitationsReport,
     visitor: &Visitor,
-    created: Option<&NewInvitation>,
+    feedback: &mut Feedback,
 ) -> Html {
     let parts = invitations_parts(report, visitor.admin().is_some());
     let list = html! { div id="invitations" { (part(&parts, "invitations")) } };
@@ -56,14 +44,7 @@ pub(in crate::web) fn invitations(
     html! {
         h1 { "Invitations" }
         p { a href="/removed" { "Removed machines" } }
-        @if let Some(file) = created.and_then(|created| created.file.as_ref()) {
-            p.notice.good role="status" {
-                "Install this invitation (a join token) on the invited machines as /etc/choria/invitation.json. "
-                "It is a secret, and will not be shown again."
-            }
-            pre id="invitation" { (Text(file)) }
-        }
-        @if let Some(session) = visitor.admin() { (invite_form(session)) }
+        @if let Some(session) = visitor.admin() { (invite_form(session, &Draft::take(feedback, "invite"))) }
 
         section aria-label="Valid invitations" {
             @if let Some(session) = visitor.admin() {
@@ -95,25 +76,31 @@ pub(in crate::web) fn invitations_parts(report: &InvitationsReport, admin: bool)
     vec![("invitations", list)]
 }
 
-fn invite_form(session: &LoginSession) -> Html {
+fn invite_form(session: &LoginSession, draft: &Draft) -> Html {
+    let uses = Input {
+        name: "field.uses",
+        fields: &["uses"],
+        kind: Some("number"),
+        placeholder: Some("1, unless ephemeral"),
+        ..Input::default()
+    };
+    let valid_for = Input {
+        name: "field.valid_for",
+        fields: &["valid_for"],
+        value: "1h",
+        max_length: Some(40),
+        is_required: true,
+        ..Input::default()
+    };
+
     html! {
         form.filter action="/change" method="post" {
-            (csrf(session))
-            label {
-                "Name pattern "
-                input name="field.name" required maxlength="255" placeholder="web*.example.net"
-                    spellcheck="false";
-            }
-            label {
-                "Number of machines "
-                input name="field.uses" type="number" min="1" placeholder="1, unless ephemeral";
-            }
-            label { "Valid for " input name="field.valid_for" value="1h" maxlength="40" required; }
-            label {
-                "Labels "
-                input name="field.labels" placeholder="role=web site=london" spellcheck="false";
-            }
-            (flag("ephemeral", "Names are kept", ["permanently", "while in use (ephemeral)"]))
+            (csrf(session)) (draft.error())
+            (draft.name_pattern("field.name", "web*.example.net"))
+            label { "Number of machines " (draft.input(&uses)) }
+            label { "Valid for " (draft.input(&valid_for)) }
+            (draft.labels("role=web site=london"))
+            (draft.flag("ephemeral", "Names are kept", ["permanently", "while in use (ephemeral)"]))
             button.primary name="do" value="invite" { "Create invitation" }
         }
     }

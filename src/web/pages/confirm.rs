@@ -1,9 +1,10 @@
 //! Renders the confirmation page of a destructive action: what will happen, and the form that confirms it.
 
 use maud::{Html, html};
-use quartermaster_common::page::{Text, count, in_url};
+use quartermaster_common::page::{Text, count};
 
 use super::csrf;
+use super::draft::Draft;
 use super::manual::with_code;
 use super::removed::names;
 use crate::api::{SelectedHosts, servers};
@@ -17,14 +18,9 @@ pub(in crate::web) fn confirmation(
     change: &RequestedChange,
     form: &ChangeForm,
     session: &LoginSession,
+    draft: &Draft,
 ) -> Html {
     let (action, subject) = action_and_subject(consequence);
-    let host = change.fields.get("name").and_then(|name| name.as_str()).filter(|name| !name.contains('*'));
-    let back = match (host, consequence) {
-        (_, Consequence::Uninvite { .. }) => "/invitations".to_owned(),
-        (Some(host), _) => format!("/hosts/{}", in_url(host)),
-        (None, _) => "/removed".to_owned(),
-    };
 
     html! {
         @if consequence.is_empty() {
@@ -32,7 +28,7 @@ pub(in crate::web) fn confirmation(
             p.notice.warn role="alert" { "Nothing matches, so nothing was changed." }
         } @else {
             h1 { (action) " " (subject) "?" }
-            @if !form.value("confirmed").is_empty() {
+            @if !form.value("confirmed").is_empty() && !draft.has_mistake() {
                 p.notice.warn role="alert" {
                     "Nothing was changed, because the effect of this action has changed since you confirmed it. "
                     "Review it and confirm again."
@@ -43,18 +39,17 @@ pub(in crate::web) fn confirmation(
                 (description(consequence))
             }
             form.controls action="/change" method="post" {
-                (csrf(session))
+                (csrf(session)) (draft.error())
                 @for (name, value) in form.request_inputs() {
                     input type="hidden" name=(Text(name)) value=(Text(value));
                 }
                 input type="hidden" name="confirmed" value=(consequence.digest());
                 label for="why" { "Reason" @if !change.button.needs_reason { " (optional)" } } " "
-                input id="why" name="why" value=(Text(form.value("why"))) required[change.button.needs_reason]
-                    maxlength="400" autocomplete="off";
+                (draft.reason(form.value("why"), None, change.button.needs_reason))
                 " " button.danger { (action) " " (subject) }
             }
         }
-        p { a href=(back) { "Go back without changing anything" } }
+        p { a href=(Text(&change.page)) { "Go back without changing anything" } }
     }
 }
 

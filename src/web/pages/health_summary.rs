@@ -118,7 +118,7 @@ fn retry_button(problem: &Problem, admin: bool) -> Html {
     html! {
         @if admin && reason != FailureReason::Unconfirmed.name() {
             button.small name="cause" value=(Text(reason)) {
-                "Retry all" span.unseen { " with cause " (Text(reason)) }
+                "Retry all (" (count(problem.hosts)) ")" span.unseen { " with cause " (Text(reason)) }
             }
         }
     }

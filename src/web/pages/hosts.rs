@@ -14,13 +14,15 @@ use quartermaster_common::text::counted;
 
 use super::actions::{buttons_where, form, host_button, live_form, reason_field};
 use super::chart::share_of_bar;
+use super::draft::Draft;
 use super::manual::{with_code, with_links};
 use super::marks::ServerMarks;
 use super::overview::{Part, facts, state_label};
 use super::part;
 use super::problems::{Problems, fixes, renewal};
-use crate::api::{ButtonPlace, HostReport};
+use crate::api::{Button, ButtonPlace, HostReport};
 use crate::web::access::Visitor;
+use crate::web::feedback::Feedback;
 use crate::web::sessions::LoginSession;
 
 /// The step that is under way, if there is one.
@@ -34,19 +36,18 @@ pub(super) fn running_step(host: &HostView, has_rules: bool) -> Html {
     }
 }
 
-/// The page of one host. `done` is the message after a change.
+/// The page of one host.
 pub(in crate::web) fn host(
     report: &HostReport,
     parts: &[Part],
     visitor: &Visitor,
-    done: Option<&str>,
+    feedback: &mut Feedback,
 ) -> Html {
     html! {
         h1.host { (Text(&report.host)) }
-        @if let Some(done) = done { p.notice.good role="status" { (Text(done)) } }
         div id="now" { (part(parts, "now")) }
         @if let (Some(session), Some(host)) = (visitor.admin(), &report.now) {
-            (host_controls(report, host, parts, session))
+            (host_controls(report, host, parts, session, feedback))
         }
         section aria-labelledby="details-title" {
             h2 id="details-title" { "Details" }
@@ -61,7 +62,13 @@ pub(in crate::web) fn host(
 
 /// The forms of a host's actions. Those for admission are not updated, so that nothing changes while the operator
 /// fills them in.
-fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Html {
+fn host_controls(
+    report: &HostReport,
+    host: &HostView,
+    parts: &[Part],
+    session: &LoginSession,
+    feedback: &mut Feedback,
+) -> Html {
     let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Html| {
         html! {
             @for (operation, button) in buttons_where(is_here) {
@@ -73,16 +80,21 @@ fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: 
     html! {
         // A pending machine can't be accepted if the name has an owner and it has shown no key, as an impostor would.
         @if host.accept_command().is_some() {
+            @let inputs = accept_inputs(host, report.removed, &Draft::take(feedback, "accept"));
             div.controls {
-                (fixed_forms(|place| matches!(place, ButtonPlace::Pending { .. }), accept_inputs(host, report.removed)))
+                (fixed_forms(|place| matches!(place, ButtonPlace::Pending { .. }), inputs))
             }
         }
         div.controls {
-            @for (operation, _) in buttons_where(depends_on_state) { (live_form(session, operation, parts)) }
+            @for (operation, button) in buttons_where(depends_on_state) {
+                @let is_available = is_available(button, host);
+                @let draft = if is_available { Draft::take(feedback, operation) } else { Draft::default() };
+                (live_form(session, operation, parts, &draft, |draft| state_inputs(operation, button, host, draft)))
+            }
             (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Html::default()))
             // `host.machine` is only set in deployments that bind each name to the host key of one machine.
             @if host.machine.is_some() {
-                (fixed_forms(|place| matches!(place, ButtonPlace::Bound { .. }), super::removed::revoke_choice()))
+                (fixed_forms(|place| matches!(place, ButtonPlace::Bound { .. }), super::removed::revoke_choice(&Draft::default())))
             }
         }
     }
@@ -95,24 +107,33 @@ const fn depends_on_state(place: ButtonPlace) -> bool {
 /// A part for each action that depends on the state of a host. It is empty unless the action is available.
 fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
     buttons_where(depends_on_state).map(move |(operation, button)| {
-        let Some(host) = host else { return (operation, Html::default()) };
-        let submit = host_button(operation, button, host.identity.as_str());
-
-        let inputs = match (button.place, host.state) {
-            (ButtonPlace::InService { .. }, HostState::Serving | HostState::Absent) => submit,
-            (ButtonPlace::InService { .. }, _) | (_, HostState::Serving) => Html::default(),
-            _ => html! { (reason_field("optional")) (submit) },
-        };
-        (operation, inputs)
+        let host = host.filter(|host| is_available(button, host));
+        (operation, host.map_or_default(|host| state_inputs(operation, button, host, &Draft::default())))
     })
+}
+
+const fn is_available(button: Button, host: &HostView) -> bool {
+    match button.place {
+        ButtonPlace::InService { .. } => matches!(host.state, HostState::Serving | HostState::Absent),
+        _ => !matches!(host.state, HostState::Serving),
+    }
+}
+
+fn state_inputs(operation: &str, button: Button, host: &HostView, draft: &Draft) -> Html {
+    html! {
+        // Reprovisioning asks for the reason on its confirmation page.
+        @if !matches!(button.place, ButtonPlace::InService { .. }) { (reason_field(draft, "optional")) }
+        (host_button(operation, button, host.identity.as_str()))
+    }
 }
 
 /// The inputs for accepting a pending machine. They have the key that the page showed when it was loaded, so
 /// that the operator doesn't accept another machine that is pending by now.
-fn accept_inputs(host: &HostView, may_be_removed: bool) -> Html {
+fn accept_inputs(host: &HostView, may_be_removed: bool, draft: &Draft) -> Html {
     let pending_key = host.machine.as_ref().and_then(|machine| machine.pending_key.as_ref());
 
     html! {
+        (draft.error())
         @if let Some(key) = pending_key {
             input type="hidden" name="accept.key" value=(Text(key));
             p { "Accepting assigns this name to the machine with the host key " code { (Text(key)) } "." }
@@ -123,7 +144,7 @@ fn accept_inputs(host: &HostView, may_be_removed: bool) -> Html {
         @if may_be_removed {
             p.notice.bad { "This machine may have been removed earlier. Accepting it readmits it." }
         }
-        label { "Labels " input name="field.labels" placeholder="unchanged" spellcheck="false"; }
+        (draft.labels("unchanged"))
     }
 }
 
@@ -136,6 +157,12 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
             (state_line(host, ServerMarks::of(host, report.preflight.as_ref()), report.has_rules))
         } @else {
             p.calm { "This server is no longer in the fleet. Only its history is shown." }
+        }
+        @if let Some(request) = &report.waiting_request {
+            p.notice.warn id="request" {
+                "A reprovision request has been waiting since " span.whole { (clock(request.requested)) } ": "
+                (with_code(&request.reason))
+            }
         }
         (problems.section(&last_failure(report, &problems)))
         (renewal(report, &problems))

@@ -2,18 +2,20 @@
 //! it changes.
 
 use maud::{Html, html};
-use quartermaster_actors::model::{AttemptResult, HostState, PreflightResult, shown_cause};
+use quartermaster_actors::model::{AttemptResult, FailureReason, HostState, shown_cause};
 use quartermaster_actors::scheduler::{FleetOverview, HostView};
 use quartermaster_common::page::{Text, clock, count, span};
 
 use super::actions::retry_all;
+use super::draft::{Draft, Input};
 use super::hosts::{next_try, running_step};
 use super::manual::with_code;
 use super::marks::ServerMarks;
 use super::overview::{Part, host_link, state_label};
 use super::part;
-use crate::api::HostsReport;
+use crate::api::{HostsReport, servers};
 use crate::web::access::Visitor;
+use crate::web::feedback::Feedback;
 use crate::web::list::{Column, HostList};
 
 /// The page with its filters. `overview` contains the causes to choose from.
@@ -22,6 +24,7 @@ pub(in crate::web) fn hosts(
     overview: &FleetOverview,
     parts: &[Part],
     visitor: &Visitor,
+    feedback: &mut Feedback,
 ) -> Html {
     let search = &list.query;
     let states = HostState::ALL.map(|state| (state.name(), state_label(state)));
@@ -39,26 +42,34 @@ pub(in crate::web) fn hosts(
         causes.push((cause, cause));
     }
 
+    let draft = Draft::take(feedback, "hosts");
+    let name = Input {
+        id: Some("text"),
+        name: "q",
+        fields: &["names", "text"],
+        kind: Some("search"),
+        value: &list.search(),
+        placeholder: Some("web* db1.example.net"),
+        max_length: Some(255),
+        is_required: false,
+    };
+
     html! {
         h1 { "Servers" }
         form.filter action="/hosts" method="get" {
-            label.wide {
-                "Name (substring or patterns) "
-                input id="text" type="search" name="q" value=(Text(list.search())) maxlength="255"
-                    placeholder="web* db1.example.net" autocomplete="off" spellcheck="false"
-                    autocapitalize="none";
-            }
+            (draft.error())
+            label.wide { "Name (substring or patterns) " (draft.input(&name)) }
             (choice("state", "State", &states, state))
             @if !causes.is_empty() { (choice("cause", "Cause", &causes, cause)) }
+            (choice("mark", "Marked as", &[("blocked", "renewal blocked"), ("outdated", "outdated")], list.mark()))
             @if let Some(time) = &search.expires_within {
                 (choice("expires", "Expires within", &[(time, time)], time))
             }
             input type="hidden" name="sort" value=(list.order.parameter());
             button { "Show" }
         }
-        @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
-            // A retry can't reach a server that was shut down.
-            @if !search.selects_shutdowns() { (retry_all(session, cause)) }
+        @if let Some(session) = visitor.admin().filter(|_| cause_to_retry(list).is_some()) {
+            (retry_all(session, list, parts, &Draft::take(feedback, "retry")))
         }
         section id="list" aria-label="Search results" { (part(parts, "list")) }
     }
@@ -79,19 +90,45 @@ fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Htm
     }
 }
 
-/// The live part of the page: the table of hosts. `preflight_of` returns a server's latest preflight check.
+/// The cause of the list's servers, unless a retry can't reach them because they have left provisioning mode.
+fn cause_to_retry(list: &HostList) -> Option<&str> {
+    let cause = list.query.cause.as_deref()?;
+    let has_left = list.query.selects_shutdowns() || cause == FailureReason::Unconfirmed.name();
+    (!has_left && FailureReason::selectors().any(|known| known == cause)).then_some(cause)
+}
+
+/// The live parts of a list whose servers can't be selected now. `state` describes the instance.
+pub(in crate::web) fn unknown_hosts_parts(state: &str) -> Vec<Part> {
+    let why = html! { p.notice.warn { "The servers cannot be listed, because this instance is " (with_code(state)) } };
+    vec![("list", why), ("retry", Html::default())]
+}
+
+/// The live parts of the page: the table of hosts, and for an admin the button that retries all of them.
 pub(in crate::web) fn hosts_parts(
     list: &HostList,
     found: &HostsReport,
-    preflight_of: impl Fn(&HostView) -> Option<PreflightResult>,
+    admin: bool,
+    marks_of: impl Fn(&HostView) -> ServerMarks,
 ) -> Vec<Part> {
     let page = &found.page;
+    let retry = html! {
+        @if let Some(cause) = cause_to_retry(list).filter(|_| admin && page.total > 0) {
+            button.primary name="cause" value=(Text(cause)) {
+                "Retry " @if page.is_approximate { "about " } (servers(page.total))
+            }
+        }
+    };
+    vec![("list", table(list, found, marks_of)), ("retry", retry)]
+}
+
+fn table(list: &HostList, found: &HostsReport, marks_of: impl Fn(&HostView) -> ServerMarks) -> Html {
+    let page = &found.page;
     if page.hosts.is_empty() {
-        return vec![("list", html! { p.calm { "No servers match. " a href="/hosts" { "Show all" } } })];
+        return html! { p.calm { "No servers match. " a href="/hosts" { "Show all" } } };
     }
 
     let has_networks = page.hosts.iter().any(|host| host.network.is_some());
-    let html = html! {
+    html! {
         p.found {
             @if page.is_approximate { "about " }
             b { (count(page.total)) } @if page.total == 1 { " server" } @else { " servers" }
@@ -105,8 +142,7 @@ pub(in crate::web) fn hosts_parts(
             }
             tbody {
                 @for host in &page.hosts {
-                    @let marks = ServerMarks::of(host, preflight_of(host).as_ref());
-                    (row(host, marks, found.has_rules, has_networks))
+                    (row(host, marks_of(host), found.has_rules, has_networks))
                 }
             }
         }
@@ -114,8 +150,7 @@ pub(in crate::web) fn hosts_parts(
             @if !list.is_first_page() { a href=(list.url(list.order)) { "First page" } " " }
             @if let Some(next) = list.next_url(found) { a rel="next" href=(next) { "Next page" } }
         }
-    };
-    vec![("list", html)]
+    }
 }
 
 /// A link that sorts by this column, or reverses its order.

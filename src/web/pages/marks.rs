@@ -8,14 +8,14 @@ use quartermaster_actors::model::{HostState, PreflightResult};
 use quartermaster_actors::scheduler::HostView;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ServerMarks {
+pub(in crate::web) struct ServerMarks {
     state: HostState,
-    is_blocked: bool,
+    pub is_blocked: bool,
     is_outdated: bool,
 }
 
 impl ServerMarks {
-    pub(super) fn of(host: &HostView, preflight: Option<&PreflightResult>) -> Self {
+    pub(in crate::web) fn of(host: &HostView, preflight: Option<&PreflightResult>) -> Self {
         // Matches `blocked` in the output of `quartermaster hosts`.
         let credential = host.credential.as_ref();
         let has_obstacle = credential.is_some_and(|known| known.renews.is_some() && known.problem.is_some());

@@ -8,11 +8,13 @@ mod actions;
 mod admission;
 mod chart;
 mod confirm;
+mod draft;
 mod health_summary;
 mod hosts;
 mod list;
 mod manual;
 mod marks;
+mod outcome;
 mod outdated;
 mod overview;
 mod problems;
@@ -26,17 +28,21 @@ use quartermaster_common::page::{Text, clock, document};
 pub(super) use self::admission::{invitations, invitations_parts};
 pub(super) use self::chart::chart;
 pub(super) use self::confirm::confirmation;
+pub(super) use self::draft::Draft;
 pub(super) use self::hosts::{host, host_parts};
-pub(super) use self::list::{hosts, hosts_parts};
+pub(super) use self::list::{hosts, hosts_parts, unknown_hosts_parts};
 use self::manual::with_code;
-pub(super) use self::manual::{DIAGRAM, DIAGRAM_URL, ManualPage, manual};
-pub(super) use self::outdated::{outdated, outdated_parts};
+pub(super) use self::manual::{ManualPage, PICTURES, manual};
+pub(super) use self::marks::ServerMarks;
+pub(super) use self::outcome::{done, dropped, failed, feedback, retried};
+pub(super) use self::outdated::{group_parts, outdated, outdated_parts};
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, title};
-pub(super) use self::removed::{removed, removed_parts};
-pub(super) use self::reprovision::reprovision;
+pub(super) use self::removed::{removal, removed, removed_parts};
+pub(super) use self::reprovision::{reprovision, reprovisioned};
 pub(super) use self::runbook::runbooks;
 use crate::web::access::Visitor;
+use crate::web::login::ReturnTo;
 use crate::web::sessions::LoginSession;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,19 +56,6 @@ pub(super) enum PageKind {
     Other,
 }
 
-impl PageKind {
-    /// The page's address, if it can also be the answer to a form. Otherwise it is empty, which stands for the
-    /// address in the browser. `None` if the page can't be loaded again.
-    const fn address(self) -> Option<&'static str> {
-        match self {
-            Self::Fleet | Self::Hosts | Self::Host | Self::Outdated => Some(""),
-            Self::Invitations => Some("/invitations"),
-            Self::Removed => Some("/removed"),
-            Self::Other => None,
-        }
-    }
-}
-
 /// What surrounds the content of every page.
 pub(super) struct Shell<'a> {
     pub place: PageKind,
@@ -71,7 +64,8 @@ pub(super) struct Shell<'a> {
     /// The data for the header; `None` if the visitor may not read.
     pub data: Option<&'a PageData>,
     pub visitor: &'a Visitor,
-    pub has_any_token: bool,
+    /// `None` if nobody can log in.
+    pub login_url: Option<String>,
 }
 
 impl Shell<'_> {
@@ -117,8 +111,8 @@ impl Shell<'_> {
             // It is cut if the header has too little room.
             span class="where" title=(Text(&place)) { (Text(&place)) } " "
             span id="state" { (part(parts, "state")) } " "
-            // The script gets its updates from this path below `/events`.
-            span id="live" class="live" data-events=(self.place.address().unwrap_or("/header")) hidden {}
+            // The script gets its updates from this path below `/events`, or else from the page's own.
+            span id="live" class="live" data-events=(if self.place == PageKind::Other { "/header" } else { "" }) hidden {}
             nav aria-label="Pages" {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
@@ -140,8 +134,8 @@ impl Shell<'_> {
                 form.person action="/logout" method="post" {
                     (csrf(session)) span { (Text(&session.who)) } " " button.small { "Log out" }
                 }
-            } @else if self.has_any_token {
-                a.person href="/login" { "Log in" }
+            } @else if let Some(url) = &self.login_url {
+                a.person href=(url) { "Log in" }
             }
         }
     }
@@ -150,7 +144,7 @@ impl Shell<'_> {
         html! {
             footer {
                 @if let Some(data) = self.data {
-                    @if let Some(address) = self.place.address() { a id="refresh" href=(address) { "Refresh" } " " }
+                    @if self.place != PageKind::Other { a id="refresh" href="" { "Refresh" } " " }
                     span.loaded { "as of " (clock(data.now.seconds())) } " "
                     span { "Quartermaster " (Text(&data.status.version)) } " "
                 }
@@ -181,13 +175,31 @@ pub(super) fn part(parts: &[Part], id: &str) -> Html {
     parts.iter().find(|(known, _)| *known == id).map_or_default(|(_, html)| html.clone())
 }
 
-/// The login form, with the error of the previous attempt.
-pub(super) fn login(error: Option<&str>, who: &str) -> Html {
+pub(super) struct LoginView<'a> {
+    pub return_to: &'a ReturnTo,
+    /// The visitor had a session.
+    pub has_ended: bool,
+    /// The error of the previous attempt, and the name that was entered for it.
+    pub error: Option<&'a str>,
+    pub who: &'a str,
+}
+
+pub(super) fn login(view: &LoginView<'_>) -> Html {
+    let LoginView { return_to, has_ended, error, who } = *view;
     html! {
         div.login {
             h1 { "Log in" }
+            @if let Some(button) = return_to.dropped_button() {
+                (dropped(button))
+            } @else if has_ended {
+                p.notice.warn role="status" { "Your session has ended. Log in again to continue." }
+            }
             @if let Some(error) = error { p.notice.bad role="alert" { (Text(error)) } }
             form action="/login" method="post" {
+                input type="hidden" name="next" value=(Text(return_to.page()));
+                @if return_to.dropped_button().is_some() {
+                    input type="hidden" name="dropped" value=(Text(&return_to.dropped));
+                }
                 label for="who" { "Your name, for the audit log" }
                 input id="who" name="who" value=(Text(who)) required maxlength="80" autocomplete="username"
                     spellcheck="false" autocapitalize="none";
@@ -217,6 +229,17 @@ pub(super) fn create_token() -> Html {
             p { "Add it to provisioner.yaml, restart Quartermaster, and log in on this page:" }
             pre tabindex="0" { code { "web:\n  read_token_file: /etc/quartermaster/read.token" } }
             p { a href="/docs/control.md#access" { "Access" } " in the manual describes the other options." }
+        }
+    }
+}
+
+/// The page for a request that is not allowed.
+pub(super) fn refusal(why: &str, return_to: &ReturnTo) -> Html {
+    html! {
+        div.message {
+            h1 { "Access denied" }
+            p.why { @if return_to.dropped_button().is_some() { "Nothing was changed: " } (with_code(why)) }
+            p { a href=(Text(return_to.page())) { "Go back" } }
         }
     }
 }

@@ -2,12 +2,11 @@
 
 use maud::{Html, html};
 use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult};
-use quartermaster_common::page::{Text, count};
+use quartermaster_common::page::{Text, count, in_url};
 
 use super::manual::{fix, with_code};
 use super::{Part, host_link, part, table_head};
-
-const MAX_GROUPS: usize = 200;
+use crate::web::outdated::group_id;
 
 pub(super) fn badge(result: PreflightOutcome) -> Html {
     let (class, label) = match result {
@@ -27,19 +26,21 @@ pub(super) fn changes(preflight: &PreflightResult) -> Html {
 pub(in crate::web) fn outdated(parts: &[Part]) -> Html {
     html! {
         h1 { "Outdated servers" }
+        p.calm {
+            "List the servers that are " a href="/hosts?mark=blocked" { "blocked from renewal" } " or "
+            a href="/hosts?mark=outdated" { "outdated" } "."
+        }
         section id="outdated" aria-label="Servers by configuration drift" { (part(parts, "outdated")) }
     }
 }
 
 /// The live part of the page.
 pub(in crate::web) fn outdated_parts(
-    mut groups: Vec<PreflightGroup>,
+    groups: &[PreflightGroup],
     not_checked: usize,
     is_partial: bool,
 ) -> Vec<Part> {
     let has_outdated = groups.iter().any(|group| group.preflight.is_outdated());
-    let is_truncated = groups.len() > MAX_GROUPS;
-    PreflightGroup::keep_most_important(&mut groups, MAX_GROUPS);
 
     let html = html! {
         @if not_checked > 0 {
@@ -48,12 +49,9 @@ pub(in crate::web) fn outdated_parts(
         @if groups.is_empty() {
             p.calm { "No server has been configured yet." }
         } @else {
-            table.failures.results {
-                (table_head(&["Result", "Servers", "If reprovisioned now", "Names"]))
-                tbody { @for group in &groups { (group_row(group)) } }
-            }
+            (table(&html! { @for group in groups { (group_row(group, &link_to_all(group))) } }))
         }
-        @if is_truncated || is_partial {
+        @if is_partial {
             p.calm { "Only part of the fleet is shown. " code { "quartermaster diff" } " shows all servers." }
         }
         @if has_outdated {
@@ -63,8 +61,43 @@ pub(in crate::web) fn outdated_parts(
     vec![("outdated", html)]
 }
 
-/// The row for servers with the same result.
-fn group_row(group: &PreflightGroup) -> Html {
+/// The live part of the page for one group, which has one page of its names. `None` if it has no servers any more.
+pub(in crate::web) fn group_parts(group: Option<&PreflightGroup>, has_more: bool) -> Vec<Part> {
+    let html = html! {
+        @if let Some(group) = group {
+            @let next = html! {
+                @if let Some(last) = group.names.last().filter(|_| has_more) {
+                    a rel="next" href={ (group_url(group)) "&after=" (in_url(last)) } { "Next page" }
+                }
+            };
+            (table(&group_row(group, &next)))
+        } @else {
+            p.calm { "No server has this result any more." }
+        }
+        p.calm { a href="/outdated" { "Show all results" } }
+    };
+    vec![("outdated", html)]
+}
+
+fn table(rows: &Html) -> Html {
+    html! {
+        table.failures.results {
+            (table_head(&["Result", "Servers", "If reprovisioned now", "Names"]))
+            tbody { (rows) }
+        }
+    }
+}
+
+fn group_url(group: &PreflightGroup) -> String {
+    format!("/outdated?group={}", group_id(group))
+}
+
+fn link_to_all(group: &PreflightGroup) -> Html {
+    html! { @if group.hosts > group.names.len() { a href=(group_url(group)) { "Show all " (count(group.hosts)) } } }
+}
+
+/// The row for servers with the same result. `more` leads to the names that it leaves out.
+fn group_row(group: &PreflightGroup, more: &Html) -> Html {
     let preflight = &group.preflight;
     html! {
         tr {
@@ -78,7 +111,7 @@ fn group_row(group: &PreflightGroup) -> Html {
             }
             td.why.names {
                 @for name in &group.names { div { (host_link(name)) } }
-                @if group.hosts > group.names.len() { "…" }
+                (more)
             }
         }
     }

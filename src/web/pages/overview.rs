@@ -4,31 +4,30 @@
 
 use maud::{Html, html};
 use quartermaster_actors::model::{HostState, TrackerView, shown_cause};
-use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
+use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, SlowestStep};
 use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
 use quartermaster_kit::time::WallClock;
 
 use super::actions::{buttons_where, instance_button, live_form};
 use super::chart::{bar, ranges, share_of_bar};
+use super::draft::Draft;
 use super::health_summary::{banner, health_summary, problems};
 use super::{csrf, part};
-use crate::api::{ButtonPlace, StatusReport, retry_summary};
+use crate::api::{ButtonPlace, StatusReport};
 use crate::web::access::Visitor;
+use crate::web::feedback::Feedback;
 use crate::web::rate::{Range, Rate};
 
-/// The frame of the page, filled with its parts. `retried` is the result of a retry that was just requested.
+/// The frame of the page, filled with its parts.
 pub(in crate::web) fn overview(
     parts: &[Part],
     visitor: &Visitor,
     range: Range,
-    retried: Option<RetriedHosts>,
+    feedback: &mut Feedback,
 ) -> Html {
     let failures = html! { div id="failures" { (part(parts, "failures")) } };
     html! {
         h1.unseen { "Fleet" }
-        @if let Some(retried) = retried {
-            p.notice.good role="status" { (upper_first(&retry_summary(retried))) "." }
-        }
         section aria-labelledby="failing" {
             h2 id="failing" { "Failures by cause" }
             @if let Some(session) = visitor.admin() {
@@ -43,7 +42,10 @@ pub(in crate::web) fn overview(
         }
         @if let Some(session) = visitor.admin() {
             div.controls role="group" aria-label="Control" {
-                @for (operation, _) in buttons_where(is_on_overview) { (live_form(session, operation, parts)) }
+                @for (operation, button) in buttons_where(is_on_overview) {
+                    @let draft = Draft::take(feedback, operation);
+                    (live_form(session, operation, parts, &draft, |draft| instance_button(operation, button, draft)))
+                }
             }
         }
         section aria-labelledby="rate-title" {
@@ -304,7 +306,7 @@ fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
 
     buttons_where(is_on_overview).map(move |(operation, button)| {
         let is_available = button.place == place && !is_draining;
-        (operation, html! { @if is_available { (instance_button(operation, button)) } })
+        (operation, html! { @if is_available { (instance_button(operation, button, &Draft::default())) } })
     })
 }
 

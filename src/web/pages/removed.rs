@@ -4,14 +4,15 @@ use maud::{Html, html};
 use quartermaster_actors::admission::RemovedMachine;
 use quartermaster_common::page::{Text, clock, count};
 
-use super::admission::flag;
-use super::manual::with_code;
+use super::draft::Draft;
+use super::outcome::warning;
 use super::{Part, csrf, part, table_head};
 use crate::api::{ChangeReport, RemovedReport, SelectedHosts, servers};
 use crate::web::access::Visitor;
+use crate::web::feedback::Feedback;
 
-pub(super) fn revoke_choice() -> Html {
-    flag("revoke", "Remove as", ["decommissioned", "stolen: revoke host key"])
+pub(super) fn revoke_choice(draft: &Draft) -> Html {
+    draft.flag("revoke", "Remove as", ["decommissioned", "stolen: revoke host key"])
 }
 
 pub(super) fn names(selected: &SelectedHosts) -> Html {
@@ -21,8 +22,8 @@ pub(super) fn names(selected: &SelectedHosts) -> Html {
     }
 }
 
-/// What a removal has done, or what its preview has found.
-fn result(change: &ChangeReport) -> Html {
+/// What a removal has done.
+pub(in crate::web) fn removal(change: &ChangeReport) -> Html {
     html! {
         @if let Some(selected) = &change.would_remove {
             p.notice role="status" { "This would remove " (servers(selected.hosts)) "." (names(selected)) }
@@ -37,29 +38,20 @@ fn result(change: &ChangeReport) -> Html {
                 (names(removed))
             }
         }
-        @if let Some(warning) = &change.warning {
-            p.notice.bad role="alert" { "Warning: " (with_code(warning)) }
-        }
+        (warning(change.warning.as_deref()))
     }
 }
 
-/// `change` is the removal that the visitor has just requested.
-pub(in crate::web) fn removed(
-    report: &RemovedReport,
-    visitor: &Visitor,
-    change: Option<&ChangeReport>,
-) -> Html {
+pub(in crate::web) fn removed(report: &RemovedReport, visitor: &Visitor, feedback: &mut Feedback) -> Html {
     html! {
         h1 { "Removed machines" }
-        @if let Some(change) = change { (result(change)) }
         @if let Some(session) = visitor.admin() {
+            @let draft = Draft::take(feedback, "remove");
             form.filter action="/change" method="post" {
-                (csrf(session))
-                label {
-                    "Name pattern "
-                    input name="confirm.remove" required maxlength="255" placeholder="rack7-*" spellcheck="false";
-                }
-                (revoke_choice())
+                (csrf(session)) (draft.error())
+                input type="hidden" name="page" value="/removed";
+                (draft.name_pattern("confirm.remove", "rack7-*"))
+                (revoke_choice(&draft))
                 button.danger { "Remove…" }
             }
         }

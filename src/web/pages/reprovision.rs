@@ -6,51 +6,64 @@ use quartermaster_actors::renewal::ReprovisionReceipt;
 use quartermaster_common::page::{Text, in_url};
 
 use super::csrf;
+use super::draft::Draft;
 use super::health_summary::runbook;
 use super::manual::{fix, with_code};
+use super::outcome::{done, warning};
 use super::outdated::{badge, changes};
-use crate::api::ChangeReport;
+use crate::api::{Button, ChangeReport};
 use crate::web::reprovision::{Reprovision, accepted, digest};
 use crate::web::sessions::LoginSession;
 
-/// `report` is that of a dry run, or of a request that was refused or has a warning.
+/// `report` is that of a dry run.
 pub(in crate::web) fn reprovision(
     request: &Reprovision<'_>,
     report: &ChangeReport,
     session: &LoginSession,
+    draft: &Draft,
 ) -> Html {
     let host = request.host;
     let planned = report.reprovision.as_ref();
-    let to_confirm = accepted(report).filter(|receipt| receipt.plan.dry_run);
+    let to_confirm = accepted(report);
 
     html! {
         h1 { "Reprovision " span.host { (Text(host)) } }
-        @if accepted(report).is_none() {
+        @if to_confirm.is_none() {
             p.notice.bad role="alert" { "The server will not be reprovisioned. " (refusal(report)) }
-        } @else if to_confirm.is_none() {
-            p.notice.good role="status" { "The server will be reprovisioned." }
-        } @else if !request.confirmed.is_empty() {
+        } @else if !request.confirmed.is_empty() && !draft.has_mistake() {
             p.notice.warn role="alert" {
                 "No reprovision request was sent, because the result of the preflight check has changed. "
                 "Review it and confirm again."
             }
         }
-        @if let Some(warning) = &report.warning { p.notice.warn { (with_code(warning)) } }
+        (warning(report.warning.as_deref()))
 
         @if let Some(receipt) = planned {
             @for group in &receipt.preflight { (preflight(group, receipt, host)) }
         }
         @if let Some(receipt) = to_confirm {
             form.controls action="/change" method="post" {
-                (csrf(session))
+                (csrf(session)) (draft.error())
                 input type="hidden" name="confirmed" value=(digest(receipt));
                 p { (consequence(receipt, report)) }
                 label for="why" { "Reason" } " "
-                input id="why" name="why" value=(Text(request.why)) required maxlength="400" autocomplete="off";
+                (draft.reason(request.why, None, true))
                 " " button.danger name="reprovision" value=(Text(host)) { "Reprovision now" }
             }
         }
         p { a href={ "/hosts/" (in_url(host)) } { "Back to the server" } }
+    }
+}
+
+/// The outcome of a request that was confirmed. The server may have changed since the dry run.
+pub(in crate::web) fn reprovisioned(button: Button, report: &ChangeReport) -> Html {
+    if report.changed {
+        return done(button, report);
+    }
+
+    html! {
+        p.notice.bad role="alert" { "No reprovision request was stored. " (refusal(report)) }
+        (warning(report.warning.as_deref()))
     }
 }
 

@@ -15,6 +15,11 @@ fn bearer(token: &str) -> String {
     format!("Bearer {token}")
 }
 
+/// The address of the login form that returns to this page.
+fn login_for(path: &str) -> String {
+    if path == "/" { "/login".to_owned() } else { format!("/login?next={}", path.replace('/', "%2F")) }
+}
+
 #[actix_web::test]
 async fn without_an_admin_token_nothing_can_be_changed() {
     let site = TestServer::open().await;
@@ -99,14 +104,9 @@ async fn an_operator_logs_in_changes_and_logs_out() {
     assert_eq!((paused.status, paused.header("location")), (303, Some("/")));
     let retried =
         site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&retry=web-3.example.net")).await;
-    assert_eq!(retried.header("location"), Some("/hosts/web-3.example.net?done=retry"));
-    let all = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&cause=helper")).await;
-    assert_eq!(all.header("location"), Some("/?retried=12&undecided=0"));
-    let told = site.get("/?retried=12&undecided=0").await.body;
-    assert!(
-        told.contains("<p class=\"notice good\" role=\"status\">12 servers are being retried.</p>"),
-        "{told}"
-    );
+    assert_eq!(retried.header("location"), Some("/hosts/web-3.example.net"));
+    let told = site.submit(&cookie, &format!("csrf={csrf}&cause=helper")).await.body;
+    assert!(told.contains("role=\"status\">A retry was requested for 12 servers. "), "{told}");
     let why = "requested in the web UI";
     let expected = [
         ("pause", json!({"who": "kim", "why": "for a look"})),
@@ -117,7 +117,7 @@ async fn an_operator_logs_in_changes_and_logs_out() {
     let out = site.form("/logout", &[("Cookie", &cookie)], &format!("csrf={csrf}")).await;
     assert!(out.header("set-cookie").unwrap().contains("Max-Age=0"));
     let after = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&do=resume")).await;
-    assert_eq!((after.status, after.header("location")), (303, Some("/login")));
+    assert_eq!((after.status, after.header("location")), (303, Some("/login?next=%2F&dropped=resume")));
     site.close().await;
 }
 
@@ -186,7 +186,7 @@ async fn with_a_read_token_nobody_looks_without_one_but_monitors() {
     let site = TestServer::open_with(tokens(true, true), None).await;
     for path in ["/", "/hosts", "/hosts/web-3.example.net"] {
         let answer = site.get(path).await;
-        assert_eq!((answer.status, answer.header("location")), (303, Some("/login")), "{path}");
+        assert_eq!((answer.status, answer.header("location")), (303, Some(&*login_for(path))), "{path}");
     }
     assert_eq!(site.get("/events/").await.status, 401);
     for path in ["/api/v1/status", "/api/v1/overview", "/api/v1/hosts", "/api/v1/hosts/web-3.example.net"] {
@@ -216,7 +216,7 @@ async fn server_data_needs_a_token_by_default() {
 
         for path in ["/", "/hosts", "/hosts/web-3.example.net", "/outdated", "/removed", "/invitations"] {
             let answer = site.get(path).await;
-            assert_eq!((answer.status, answer.header("location")), (303, Some("/login")), "{path}");
+            assert_eq!((answer.status, answer.header("location")), (303, Some(&*login_for(path))), "{path}");
         }
         for path in ["/events/", "/events/header", "/api/v1/status", "/api/v1/hosts", "/api/v1/openapi.json"]
         {

@@ -169,10 +169,10 @@ async fn what_was_not_done_is_said_on_a_page() {
     let site = TestServer::open_for_admins().await;
     let cookie = site.login(ADMIN).await;
     let csrf = site.send("GET", "/", &[("Cookie", &cookie)], "").await.csrf();
-    let pause = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&do=pause&why=+")).await;
-    assert!(pause.status == 400 && pause.body.contains("it is required"), "{pause:?}");
-    let look = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}&do=discover")).await;
-    assert!(look.status == 409 && look.body.contains("this instance is paused"));
+    let pause = site.submit(&cookie, &format!("csrf={csrf}&do=pause&why=+")).await;
+    assert!(pause.body.contains("Reason: it is required"), "{pause:?}");
+    let look = site.submit(&cookie, &format!("csrf={csrf}&do=discover")).await;
+    assert!(look.body.contains("failed: not possible while this instance is paused"), "{look:?}");
     let nothing = site.form("/change", &[("Cookie", &cookie)], &format!("csrf={csrf}")).await;
     assert_eq!(nothing.status, 400);
     site.close().await;
@@ -200,10 +200,12 @@ async fn a_host_is_forgotten_by_a_button_that_wants_a_reason() {
     assert!(serving.contains(">Forget…</button>") && !serving.contains("Retry now"), "{serving}");
     // Programs that post the inputs of earlier releases get no confirmation page.
     let forget = format!("csrf={}&forget=web-3.example.net", page.csrf());
-    assert_eq!(site.form("/change", &cookie, &forget).await.status, 400, "without a reason");
+    let refused = site.submit(cookie[0].1, &forget).await;
+    assert!(refused.body.contains("Reason: it is required"), "{refused:?}");
     let forgotten = site.form("/change", &cookie, &format!("{forget}&why=gone")).await;
-    assert_eq!(forgotten.header("location"), Some("/hosts/web-3.example.net?done=forget"));
-    let gone = site.send("GET", "/hosts/nobody.example.net?done=forget", &cookie, "").await;
+    assert_eq!(forgotten.header("location"), Some("/hosts/web-3.example.net"));
+    let gone =
+        site.submit(cookie[0].1, &format!("csrf={}&forget=nobody.example.net&why=gone", page.csrf())).await;
     assert!(gone.status == 200 && gone.body.contains("its history were removed"), "{}", gone.body);
     let drain = format!("csrf={}&do=drain&why=x", page.csrf());
     assert_eq!(site.form("/change", &cookie, &drain).await.status, 400, "no page offers it");
@@ -221,7 +223,7 @@ async fn shutdowns_lead_to_their_list() {
 
     let list = site.send("GET", "/hosts?cause=shut_down", &[("Cookie", &cookie)], "").await.body;
     assert!(list.contains("selected>shut down</option>"), "{list}");
-    assert!(!list.contains("Retry all with this cause"), "{list}");
+    assert!(!list.contains("id=\"retry\""), "{list}");
     site.close().await;
 }
 

@@ -17,9 +17,9 @@ use crate::api::OPERATIONS;
 const SERVING: &str = "done-1.example.net";
 const FAILED: &str = "web-3.example.net";
 
-struct Admin {
-    site: TestServer,
-    cookie: String,
+pub(super) struct Admin {
+    pub site: TestServer,
+    pub cookie: String,
 }
 
 /// The forms on a page that change something.
@@ -30,7 +30,7 @@ fn forms(page: &Answer) -> impl Iterator<Item = &str> {
 
 impl Admin {
     /// The fleet has a pending machine `new`, whose name belongs to another one.
-    async fn log_in() -> Self {
+    pub(super) async fn log_in() -> Self {
         let site = TestServer::open_for_admins().await;
         let (key, pending_key) = (Some("SHA256:old".to_owned()), Some("SHA256:new".to_owned()));
         let machine = Some(BindingView { key, pending_key, ..BindingView::default() });
@@ -44,12 +44,17 @@ impl Admin {
         Self { site, cookie }
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    pub(super) async fn get(&self, path: &str) -> Answer {
         self.site.send("GET", path, &[("Cookie", &self.cookie)], "").await
     }
 
+    /// Loads the page to which an answer redirects.
+    pub(super) async fn follow(&self, answer: Answer) -> Answer {
+        self.get(answer.header("location").unwrap_or_else(|| panic!("no redirect: {answer:?}"))).await
+    }
+
     /// Presses the first button whose label starts like this, after `typed` was entered into its form.
-    async fn press(&self, page: &Answer, label: &str, typed: &str) -> Answer {
+    pub(super) async fn press(&self, page: &Answer, label: &str, typed: &str) -> Answer {
         let button =
             Regex::new(&format!(r#"<button[^>]*?(?: name="([^"]*)" value="([^"]*)")?>{label}"#)).unwrap();
         let hidden = Regex::new(r#"<input type="hidden" name="([^"]*)" value="([^"]*)""#).unwrap();
@@ -58,13 +63,15 @@ impl Admin {
 
         let inputs = hidden.captures_iter(form).chain(button.captures(form));
         let pairs: Vec<_> = inputs
-            .filter_map(|input| Some(format!("{}={}", input.get(1)?.as_str(), in_url(&input[2]))))
+            .filter_map(|input| {
+                Some(format!("{}={}", input.get(1)?.as_str(), in_url(&input[2].replace("&amp;", "&"))))
+            })
             .collect();
         self.site.form("/change", &[("Cookie", &self.cookie)], &format!("{}&{typed}", pairs.join("&"))).await
     }
 
     /// The requests since the last call that were not dry runs.
-    fn changes(&self) -> Vec<(&'static str, Value)> {
+    pub(super) fn changes(&self) -> Vec<(&'static str, Value)> {
         let mut changes = self.site.desk.changes.lock().unwrap();
         changes.drain(..).filter(|(_, request)| request["dry_run"] != true).collect()
     }

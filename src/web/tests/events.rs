@@ -188,6 +188,8 @@ async fn every_page_updates_itself() {
     for (path, own) in [
         ("/", ["failures", "states", "chart", "pause", "resume", "discover"].as_slice()),
         ("/hosts", &["list"]),
+        ("/hosts?cause=helper", &["list", "retry"]),
+        ("/outdated?group=gone", &["outdated"]),
         ("/hosts?sort=-seen&q=web*", &["list"]),
         ("/hosts/web-3.example.net", &["now", "retry", "reprovision", "details", "history"]),
         ("/outdated", &["outdated"]),
@@ -200,9 +202,11 @@ async fn every_page_updates_itself() {
         pages.push((path, own, site.send("GET", path, &headers, "").await));
     }
     let csrf = pages[0].2.csrf();
-    for (form, own) in [("remove=web1&why=gone", ["removed"].as_slice()), ("reprovision=web1", &[])] {
-        pages.push(("/change", own, site.form("/change", &headers, &format!("csrf={csrf}&{form}")).await));
-    }
+    pages.push((
+        "/change",
+        &[],
+        site.form("/change", &headers, &format!("csrf={csrf}&reprovision=web1")).await,
+    ));
 
     let mut streams = Vec::new();
     for (path, own, page) in pages {

@@ -73,14 +73,24 @@ async fn every_page_is_served_and_every_link_works() {
         None => !pages.contains_key(url),
     });
     assert!(urls.is_empty(), "these lead nowhere: {urls:#?}");
-    assert_eq!(site.get("/docs/pictures/concepts.svg").await.header("content-type"), Some("image/svg+xml"));
+
+    for (extension, content_type) in [("svg", "image/svg+xml"), ("png", "image/png")] {
+        for file in files("docs", extension) {
+            assert!(pages.values().any(|page| page.contains(&format!("<img src=\"/{file}\""))), "{file}");
+            let picture = site.ask("HEAD", &format!("/{file}")).await;
+            assert_eq!(picture.header("content-type"), Some(content_type), "add {file} to files.rs");
+        }
+    }
     site.close().await;
 }
 
 #[actix_web::test]
 async fn manual_has_only_its_pages() {
     let open = TestServer::open().await;
-    for path in ["/docs/", concat!("/docs/", "missing.md"), "/docs/../Cargo.toml"] {
+    for (path, first) in [("/docs", "contents"), ("/docs/", "contents"), ("/docs/mesh/", "mesh/index")] {
+        assert_eq!(open.get(path).await.header("location"), Some(&*format!("/docs/{first}.md")));
+    }
+    for path in [concat!("/docs/", "missing.md"), "/docs/../Cargo.toml"] {
         let page = open.get(path).await;
         assert!(page.status == 404 && page.body.contains("The manual has no such page"), "{page:?}");
     }

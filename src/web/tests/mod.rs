@@ -3,6 +3,7 @@ mod browse;
 mod confirm;
 mod document;
 mod events;
+mod forms;
 mod list;
 mod manual;
 mod monitors;

@@ -62,7 +62,7 @@ async fn preflight_comes_first_and_nothing_is_forced() {
 
     let more = "field.force=true&reprovision.force=true&force=true&field.all=true&field.names=*&who=ann";
     let done = admin.press(&site, &format!("{confirmed}&why=move&{more}")).await;
-    assert_eq!(done.header("location"), Some("/hosts/done-1.example.net?done=reprovision"));
+    assert_eq!(done.header("location"), Some("/hosts/done-1.example.net"));
     assert_eq!(calls(&site), [json!({"names": [HOST], "who": "kim", "why": "move"})]);
     site.close().await;
 }

@@ -31,6 +31,7 @@ use crate::web::*;
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 pub(crate) const ADMIN: &str = "admin-token-of-the-test";
 pub(crate) const READER: &str = "read-token-of-the-test";
+pub(crate) const INVITATION: &str = "secret-of-the-invitation";
 pub(crate) const WARNING: &str = "everybody can control this instance";
 
 pub(super) struct TestServer {
@@ -92,6 +93,8 @@ pub(super) struct FakeDesk {
     /// Servers in addition to the samples.
     pub more_hosts: Mutex<Vec<HostView>>,
     pub has_no_failures: Mutex<bool>,
+    /// The warning of every change.
+    pub warning: Mutex<Option<String>>,
 }
 
 impl FakeDesk {
@@ -141,7 +144,13 @@ impl FakeDesk {
             return Err(ApiError::NotNow { state: "paused".to_owned() });
         }
         let host = fields.get("name").map(|name| name.as_str().unwrap().to_owned());
-        let retried = fields.get("cause").map(|_| RetriedHosts { hosts: 12, ..RetriedHosts::default() });
+        let hosts = fields.get("names").map_or(12, |names| names.as_array().unwrap().len());
+        let invited = (operation.name == "invite").then(|| {
+            let mut invitation = invitations(&["c3"])["invitations"][0].take();
+            invitation["file"] = INVITATION.into();
+            serde_json::from_value(invitation).unwrap()
+        });
+        let retried = fields.get("cause").map(|_| RetriedHosts { hosts, ..RetriedHosts::default() });
         let mut plan = self.plan.lock().unwrap().clone();
         if plan.is_object() {
             plan["dry_run"] = fields.contains_key("dry_run").into();
@@ -154,13 +163,13 @@ impl FakeDesk {
         let StatusReport { instance, run_state, .. } = api.status();
         let operation = operation.name.to_owned();
         let report = ChangeReport {
-            invited: None,
+            invited,
             forgotten: None,
             would_forget: preview.clone(),
             left_out: None,
             removed: None,
             would_remove: preview,
-            warning: None,
+            warning: self.warning.lock().unwrap().clone(),
             unsaved: false,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
@@ -216,6 +225,7 @@ fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, ApiError> {
     let now = host.ok_or_else(|| ApiError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
         conditions: Vec::new(),
+        waiting_request: None,
         proven_key: None,
         protection: None,
         clock_skew: None,
@@ -343,6 +353,14 @@ impl TestServer {
         let mut headers = headers.to_vec();
         headers.push(("Content-Type", "application/x-www-form-urlencoded"));
         self.send("POST", path, &headers, fields).await
+    }
+
+    /// Sends a form to `/change`, and loads the page to which it redirects.
+    pub(super) async fn submit(&self, cookie: &str, fields: &str) -> Answer {
+        let headers = [("Cookie", cookie)];
+        let answer = self.form("/change", &headers, fields).await;
+        self.send("GET", answer.header("location").unwrap_or_else(|| panic!("{answer:?}")), &headers, "")
+            .await
     }
 
     /// Logs in with this token and returns the cookie.

@@ -16,7 +16,7 @@ pub struct Member {
     config: PathBuf,
     choria: PathBuf,
     log: PathBuf,
-    monitor: u16,
+    pub monitor: u16,
     pub process: Option<Process>,
 }
 

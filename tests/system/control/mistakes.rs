@@ -35,6 +35,26 @@ async fn unknown_name_exits_with_1() {
 }
 
 #[tokio::test]
+async fn errors_name_flags() {
+    let site = Site::new();
+    let mut instance = Instance::start(&site, NAME, "admission: {new: anyone}");
+    instance.answers(&client(&site).await).await;
+
+    for (words, expected) in [
+        ("accept web1 --key=SHA256:short --reason=x", "--key: the key must be a complete fingerprint"),
+        ("accept web1 --reason=x", "--key: specify either --key or --without-key"),
+        ("pause --reason=", "--reason: a value is required"),
+        ("invite web* --valid-for=0s", "--valid-for: the duration must be"),
+        ("forget --reason=x", "NAME: specify a server name, or select servers with --state or --cause"),
+        ("diff web?", "NAMES: "),
+    ] {
+        let line = format!("{words} --instance {NAME} --server {} --timeout 30s", site.broker.url());
+        let ran = operation(&line.split(' ').collect::<Vec<_>>()).await;
+        assert!(ran.code != Some(0) && ran.err.contains(expected), "{words}: {ran:?}");
+    }
+}
+
+#[tokio::test]
 async fn only_a_typo_in_the_login_blocks() {
     let site = Site::new();
     let mut instance = Instance::start(&site, NAME, "");

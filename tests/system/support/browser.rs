@@ -217,6 +217,13 @@ impl Browser {
         serde_json::from_value(self.driver.execute_async(RUN, Vec::new()).await.unwrap()).unwrap()
     }
 
+    /// Waits until no element matches.
+    pub async fn until_gone(&self, selector: &str) {
+        let is_gone =
+            async || self.driver.find_all(Locator::Css(selector)).await.is_ok_and(|all| all.is_empty());
+        self.patiently(&format!("{selector} stays"), is_gone).await;
+    }
+
     /// Waits until an element's text changes.
     pub async fn until_changed(&self, selector: &str) {
         let before = self.text(selector).await;

@@ -112,9 +112,34 @@ async fn everything_is_within_reach_of_the_keyboard() {
     }
     assert!(texts.last().unwrap().starts_with("Retry all"), "{texts:?}");
     press(&browser, Key::Enter).await;
-    browser.until(".notice.good", "1 server is being retried.").await;
+    browser.until(".notice.good", "A retry was requested for 1 server.").await;
     browser.quit().await;
     fleet.stop().await;
+}
+
+/// Creates an invitation for node1, after a mistake in the form. Returns its secret.
+async fn invite(browser: &Browser, axe: &str) -> String {
+    browser.click("nav a[href='/invitations']").await;
+    browser.enter("[name='field.name']", "node1.*").await;
+    browser.enter("[name='field.labels']", "role=<b>web").await;
+    browser.enter("[name='field.valid_for']", "soon").await;
+    browser.click("button[value=invite]").await;
+    browser.until("form #mistake", "Valid for: ").await;
+    assert_eq!(browser.barriers(axe).await, [""; 0]);
+    browser.save_every_look("mistake").await;
+    browser.looks(360, 740, "dark").await;
+
+    browser.enter("[aria-invalid][value=soon]", "2h").await;
+    browser.click("button[value=invite]").await;
+    browser.until("table", "role=<b>web").await;
+    assert_eq!(browser.barriers(axe).await, [""; 0]);
+    let secret = secret_of(&browser.text("#invitation").await);
+
+    browser.driver.refresh().await.unwrap();
+    let shown = "['tbody tr', '#invitation'].map((selector) => document.querySelectorAll(selector).length)";
+    assert_eq!(browser.value(shown).await, json!([1, 0]), "a reload creates no second invitation");
+    assert!(!browser.requests().await.iter().any(|url| url.contains(&secret)));
+    secret
 }
 
 #[actix::test]
@@ -130,13 +155,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.looks(360, 740, "dark").await;
     browser.go(&watched.page("/login")).await;
     log_in(&browser, TOKEN).await;
-    browser.click("nav a[href='/invitations']").await;
-    browser.enter("[name='field.name']", "node1.*").await;
-    browser.enter("[name='field.labels']", "role=<b>web").await;
-    browser.click("button[value=invite]").await;
-    browser.until("table", "role=<b>web").await;
-    assert_eq!(browser.barriers(&axe).await, [""; 0]);
-    let secret = secret_of(&browser.text("#invitation").await);
+    let secret = invite(&browser, &axe).await;
     let fleet = watched.fleet_with(2, showing(1, Some(&secret))).await;
     eventually("one is pending", || {
         watched.status()["fleet"]["pending"] == 1 && fleet.stats().provisioned == 1
@@ -166,7 +185,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.looks(360, 740, "dark").await;
     browser.enter("#why", "it is ours").await;
     browser.click("main button.danger").await;
-    browser.until(".notice.good", "is now bound to this machine's host key").await;
+    browser.until(".notice.good", "The machine was accepted.").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;
     browser.go(&watched.page("/hosts/node1.example.net")).await;
     browser.until("#details", "role=<b>web").await;

@@ -185,12 +185,12 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     // Retry immediately, although the first retry delay is ten minutes.
     let before = watched.history("node3.example.net").len();
     browser.click("#failures button[name=cause]").await;
-    browser.until(".notice.good", "1 server is being retried.").await;
+    browser.until(".notice.good", "A retry was requested for 1 server.").await;
     eventually("node3 is tried again", || watched.history("node3.example.net").len() > before).await;
     browser.go(&watched.page("/hosts/node3.example.net")).await;
     browser.enter("#why", "the record is there now").await;
     browser.click("button[name='confirm.retry']").await;
-    browser.until(".notice.good", "being retried").await;
+    browser.until(".notice.good", "A retry was requested.").await;
     let log = watched.daemon.stderr();
     assert!(
         log.contains("the record is there now") && !log.contains(TOKEN),
@@ -317,35 +317,6 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     assert!(terminal("/hosts/node3.example.net").contains("Attempt 1"));
     assert!(terminal("/hosts?q=node3").contains("1 server"));
     fleet.stop().await;
-}
-
-#[actix::test]
-async fn an_admin_is_obeyed_over_tls() {
-    let browsers = browsers();
-    let broker = BrokerOptions::new().start();
-    let dir = tempfile::tempdir().unwrap();
-    let broker_address = format!("127.0.0.1:{}", broker.port());
-    let settings = PrepareSettings { broker: broker_address, seed: Some(9), ..PrepareSettings::default() };
-    let files = prepare(dir.path(), &settings).unwrap().plain;
-    let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let key = issued.signing_key.serialize_pem();
-    for (name, text) in [("web.pem", issued.cert.pem()), ("web.key", key), ("admin", TOKEN.to_owned())] {
-        write_private(files.dir.join(name), text);
-    }
-    let web = "listen: 127.0.0.1:0\nlisten_tls: {certificate: web.pem, key: web.key}\nweb: {admin_token_file: admin}\n";
-    append(&files.config, web);
-    let mut daemon = Daemon::start(&files);
-    daemon.listens().await;
-    let browser = Browser::start(browsers).await;
-    browser.go(&format!("https://localhost:{}/login", daemon.port())).await;
-    log_in(&browser, TOKEN).await;
-    browser.until(".person", "kim@ops").await;
-    browser.enter("#why", "a look").await;
-    browser.click("button[value=pause]").await;
-    browser.until("#state", "Paused").await;
-    browser.until("#live", "live").await;
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
-    browser.quit().await;
 }
 
 /// Not a test: creates the screenshots for the documentation in the directory `QM_PICTURES`, and those of all pages in

@@ -13,6 +13,10 @@ const COUNT_UPDATES: &str = "window.updates = 0; const listen = EventSource.prot
     EventSource.prototype.addEventListener = function (type, listener) { \
       listen.call(this, type, (event) => { listener(event); if (/\"(list|now)\":/.test(event.data)) updates++; }); };";
 
+/// The width of each picture in the page's content, or 0 if it can't be shown.
+const WIDTHS: &str = "const done = arguments[0]; Promise.all([...document.querySelectorAll('main img')] \
+    .map((image) => image.decode().then(() => image.naturalWidth, () => 0))).then(done);";
+
 async fn next_update(browser: &Browser) {
     const WAIT: &str =
         "const [before, done] = [updates, arguments[0]]; setInterval(() => updates > before && done(), 20);";
@@ -61,7 +65,7 @@ async fn enter_runs_its_own_action_and_updates_lose_no_input() {
     assert_eq!(browser.value("document.getElementById('why').value").await, "the record exists");
     browser.save_every_look("actions").await;
     browser.press_enter("#why").await;
-    browser.until(".notice.good", "being retried").await;
+    browser.until(".notice.good", "A retry was requested.").await;
 
     // Forget deletes nothing until it is confirmed.
     let is_known = || watched.daemon.get("/api/v1/hosts/node1.example.net").0 == 200;
@@ -75,9 +79,13 @@ async fn enter_runs_its_own_action_and_updates_lose_no_input() {
     browser.until("main", "its history were removed").await;
     assert!(!is_known());
 
-    browser.click("footer a[href='/docs/contents.md']").await;
+    browser.go(&watched.page("/docs")).await;
     browser.click("main a[href='/docs/control.md']").await;
     browser.until("h1", "Monitor and control provisioning").await;
+    assert_eq!(
+        browser.driver.execute_async(WIDTHS, Vec::new()).await.unwrap(),
+        json!([1180, 1180, 1180, 360])
+    );
     browser.save_every_look("manual").await;
     assert_eq!(browser.complaints().await, [""; 0]);
     browser.quit().await;

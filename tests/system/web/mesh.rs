@@ -23,11 +23,11 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     ] {
         mesh.run(line).await.unwrap();
     }
-    let (others, last) = (mesh.machines("web[1-3]").await.unwrap(), mesh.machines("web4").await.unwrap());
-    eventually("all have their file", || others.count("first good") + last.count("first good") == 4).await;
+    let (others, last) = (mesh.machines("web1").await.unwrap(), mesh.machines("web[2-7]").await.unwrap());
+    eventually("all have their file", || others.count("first good") + last.count("first good") == 7).await;
     let browser = Browser::start(browsers).await;
     browser.go(&format!("http://127.0.0.1:{port}/")).await;
-    browser.until("#verdict", "all 4 machines are in the declared state").await;
+    browser.until("#verdict", "all 7 machines are in the declared state").await;
 
     browser.value("document.querySelector('.brand').focus()").await;
     drop(last);
@@ -36,9 +36,12 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     let without_values = serde_json::json!({"files": [file], "secrets": [{"name": "password"}]});
     std::fs::write(mesh.dir.join("other.json"), without_values.to_string()).unwrap();
     mesh.run("assign web1 other --module other.json --templates app/templates").await.unwrap();
-    browser.until("#verdict", "2 of 4 machines need attention").await;
+    browser.until("#verdict", "7 of 7 machines need attention").await;
     browser.until("#findings", "offline last seen").await;
     assert_eq!(browser.value("document.activeElement.className").await, "brand", "updates keep the focus");
+    browser.until("#findings", "web6 Show all 6").await;
+    browser.click("#findings .said a").await;
+    browser.until("#findings", "web6 web7").await;
     assert_eq!(browser.complaints().await, [""; 0]);
     browser.save_every_look("mesh").await;
     for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {

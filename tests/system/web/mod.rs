@@ -8,6 +8,7 @@ mod tls;
 mod slow {
     pub mod accessibility;
     pub mod browser;
+    pub mod cluster;
     pub mod input;
     pub mod mesh;
     pub mod reprovision;

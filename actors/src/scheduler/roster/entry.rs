@@ -147,6 +147,9 @@ pub struct RosterEntry {
     pub state: ServerState,
     /// Failures and sightings, which the journal saves with the state.
     pub history: ServerHistory<Instant>,
+    /// When the server was last assumed to be there although it was not seen: at an operator's retry, or when its
+    /// interrupted attempt was restored. This keeps it in the queue, and is never shown as a sighting.
+    pub(super) presumed_present_at: Option<Instant>,
     /// The host key that the machine presented when it was last found pending.
     pub presented_host_key: Option<MachineKey>,
     /// Time in the queue before the latest attempt.
@@ -183,6 +186,7 @@ impl RosterEntry {
         Self {
             state: ServerState::Left { how: Departure::Vanished, since: now, began: now },
             history: ServerHistory::new(now),
+            presumed_present_at: None,
             presented_host_key: None,
             waited: Duration::ZERO,
             reply: None,
@@ -196,6 +200,11 @@ impl RosterEntry {
             return_announced_at: None,
             is_confirmed: false,
         }
+    }
+
+    /// When the server was last seen, or assumed to be there. The timeouts for absent servers count from this time.
+    pub(crate) fn last_present(&self) -> Instant {
+        self.presumed_present_at.map_or(self.history.last_seen, |at| at.max(self.history.last_seen))
     }
 
     /// Whether the attempt is still waiting for an answer, and no longer counts against `in_flight`.

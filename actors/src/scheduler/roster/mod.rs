@@ -230,8 +230,7 @@ impl Roster {
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
 
             // Provider steps that are due need no reachable server.
-            let is_gone =
-                now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
+            let is_gone = now.saturating_duration_since(entry.last_present()) >= 2 * self.settings.interval;
             if is_gone && !entry.has_steps_due() {
                 // Discovery should have seen the server again by now. It is gone, and a call would only time
                 // out.

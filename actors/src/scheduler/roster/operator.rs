@@ -4,7 +4,7 @@
 //! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
 //! bulk retry skips servers whose provider steps an operator must first check by hand.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
@@ -61,20 +61,22 @@ impl Roster {
     }
 
     /// Selects the servers for a bulk retry: up to `limit` that fail with this cause or reason, and last failed by
-    /// `before`.
+    /// `before`. With `among`, other servers don't match.
     ///
     /// Also returns the number of matching servers that are left out because an operator has to retry them one by one.
     /// Those have left changes on other systems, such as DNS, that were not undone.
     pub(crate) fn select_for_bulk_retry(
         &self,
         cause: &str,
+        among: Option<&BTreeSet<Identity>>,
         before: Instant,
         limit: usize,
     ) -> (Vec<Identity>, usize) {
         let mut hosts = Vec::new();
         let mut undecided = 0;
 
-        for (identity, entry) in self.hosts.iter().filter(|(_, entry)| entry.fails_with(cause, before)) {
+        let named = self.hosts.iter().filter(|(host, _)| among.is_none_or(|among| among.contains(*host)));
+        for (identity, entry) in named.filter(|(_, entry)| entry.fails_with(cause, before)) {
             if entry.needs_operator() {
                 undecided += 1;
             } else if hosts.len() < limit {
@@ -106,8 +108,8 @@ impl Roster {
             entry.history.lost = entry.history.lost.saturating_add(failures);
             entry.history.failing_since = None;
 
-            // The request counts as a sign of life, or the queue might drop the server as gone.
-            entry.history.last_seen = now;
+            // Otherwise the queue might drop the server as gone.
+            entry.presumed_present_at = Some(now);
             self.enqueue(identity, now, Priority::Retry);
         }
         true

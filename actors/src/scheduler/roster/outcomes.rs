@@ -305,7 +305,7 @@ impl Roster {
     /// when it has not been seen for [`Self::failed_server_retention`].
     pub(super) fn give_up(&mut self, identity: &Identity, since: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
-        let when = entry.history.last_seen + self.failed_server_retention();
+        let when = entry.last_present() + self.failed_server_retention();
         self.set_state(identity, ServerState::Failed { since }, Some(when));
     }
 

@@ -127,7 +127,7 @@ impl Roster {
             && (has_unfinished_work
                 || clocks.now.duration_since(entry.history.last_seen) < self.settings.interval)
         {
-            entry.history.last_seen = clocks.now;
+            entry.presumed_present_at = Some(clocks.now);
         }
 
         let command = match last_change {
@@ -193,7 +193,7 @@ impl Roster {
             SavedState::Waiting => {
                 // As in `restore_interrupted`, the queue must not drop a server with work to finish.
                 if has_unfinished_work && let Some(entry) = self.hosts.get_mut(host) {
-                    entry.history.last_seen = clocks.now;
+                    entry.presumed_present_at = Some(clocks.now);
                 }
                 self.enqueue(host, clocks.now, Priority::Retry);
             }

@@ -86,7 +86,7 @@ impl Roster {
         }
 
         let state = entry.state;
-        let unseen_for = now.saturating_duration_since(entry.history.last_seen);
+        let unseen_for = now.saturating_duration_since(entry.last_present());
         self.change_entry(identity, |entry| {
             entry.history.last_seen = now;
             entry.note_sighting(sighting);

@@ -38,7 +38,7 @@ impl Roster {
         let Some(entry) = self.hosts.get(identity) else { return };
         // A waiting server answers the discovery that is broadcast once per interval. It may miss one.
         let was_seen_recently =
-            now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
+            now.saturating_duration_since(entry.last_present()) < 2 * self.settings.interval;
 
         match entry.state {
             // The server is being reprovisioned, and so out of service. It is retried with priority, even if unseen.
@@ -57,7 +57,7 @@ impl Roster {
             ServerState::Left { how, since, .. } => self.handle_departure_timeout(identity, how, since, now),
             // The server is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
-                let when = entry.history.last_seen + self.failed_server_retention();
+                let when = entry.last_present() + self.failed_server_retention();
                 if entry.needs_operator() {
                     // The server's changes on other systems, such as DNS, are half done, so it stays until an
                     // operator decides.
@@ -94,7 +94,7 @@ impl Roster {
     /// the server and those changes if the server may have a configuration that relies on them.
     pub(super) fn handle_vanished(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
-        if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {
+        if !entry.must_continue() || entry.last_present() + UNFINISHED_GRACE <= now {
             return self.undo_or_age_out(identity, now);
         }
 

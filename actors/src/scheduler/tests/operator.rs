@@ -117,7 +117,7 @@ fn those_that_fail_for_a_cause_are_found_up_to_a_number_and_a_moment() {
     let (roster, start) = failing();
     let found = |cause: &str, seconds, most| {
         let (mut hosts, undecided) =
-            roster.select_for_bulk_retry(cause, start + Duration::from_secs(seconds), most);
+            roster.select_for_bulk_retry(cause, None, start + Duration::from_secs(seconds), most);
         hosts.sort();
         (hosts.iter().map(ToString::to_string).collect::<Vec<_>>(), undecided)
     };
@@ -125,6 +125,9 @@ fn those_that_fail_for_a_cause_are_found_up_to_a_number_and_a_moment() {
     assert_eq!(found("helper", 0, 9), (vec!["a".to_owned()], 0), "the other failed later");
     assert_eq!(found("helper", 5, 1).0.len(), 1);
     assert_eq!(found("deferred", 5, 9), (vec!["d".to_owned()], 0));
+
+    let among = [id("b"), id("c")].into();
+    assert_eq!(roster.select_for_bulk_retry("helper", Some(&among), start + MINUTE, 9), (vec![id("b")], 0));
 }
 
 #[test]
@@ -163,6 +166,18 @@ fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
         assert_eq!((admission.identity, admission.attempt), (id("a"), attempt));
         assert_eq!(roster.next_due(), None);
     }
+}
+
+#[test]
+fn retry_is_no_sighting() {
+    let (mut roster, start) = waiting(&["a"]);
+    let attempt_id = roster.start_next(start).unwrap().attempt_id;
+    roster.finish(attempt_id, failed(), start, 0.5);
+
+    let later = start + 600 * MINUTE;
+    assert!(roster.retry(&id("a"), later));
+    assert_eq!(roster.start_next(later).unwrap().identity, id("a"));
+    assert_eq!(roster.get(&id("a")).unwrap().history.last_seen, start);
 }
 
 #[test]

@@ -364,7 +364,7 @@ fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
         roster.finish(attempt_id, outcome, now, 0.5);
         assert_eq!(counted(&roster), expected, "{cause}");
         // These servers need an operator's decision one by one.
-        let (hosts, undecided) = roster.select_for_bulk_retry(cause, now, 9);
+        let (hosts, undecided) = roster.select_for_bulk_retry(cause, None, now, 9);
         assert_eq!((hosts.len(), undecided), (1 - expected.1, expected.1), "{cause}");
         roster.forget(&id());
         assert_eq!(counted(&roster), (0, 0), "{cause}");

@@ -6,7 +6,7 @@ const rules = { createHTML: (markup) => markup };
 const gate = window.trustedTypes ? window.trustedTypes.createPolicy("quartermaster", rules) : rules;
 
 setInterval(async () => {
-  const markup = await fetch("/", { cache: "no-store", signal: AbortSignal.timeout(4000) })
+  const markup = await fetch(location.href, { cache: "no-store", signal: AbortSignal.timeout(4000) })
     .then((reply) => (reply.ok ? reply.text() : null))
     .catch(() => null);
   const isUp = markup !== null;

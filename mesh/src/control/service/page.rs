@@ -1,7 +1,8 @@
 //! The read-only web page of `quartermaster-mesh serve`. It shows the same as `quartermaster-mesh status`, from the
 //! last status poll of the machines.
 //!
-//! It lists the modules that are not applied, each with the machines that have the same reason for that.
+//! It lists the modules that are not applied, each with the machines that have the same reason for that. A long
+//! list of machines is cut, and links to the same page with that list in full.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(crate) fn page_routes(
 ) {
     let page = move |request: HttpRequest| {
         let is_allowed = token.is_none() || password_digest(&request) == token;
-        ready(if is_allowed { status_page(&running) } else { ask_for_password() })
+        ready(if is_allowed { status_page(&running, request.query_string()) } else { ask_for_password() })
     };
     routes.route("/", web::get().to(page));
 
@@ -51,14 +52,14 @@ fn ask_for_password() -> HttpResponse {
     )
 }
 
-fn status_page(running: &RunningService) -> HttpResponse {
+fn status_page(running: &RunningService, query: &str) -> HttpResponse {
     let status = if running.connection.is_connected() {
         running.status.lock().clone()
     } else {
         Err(StatusError::Disconnected)
     };
     let status = status.map_err(|error| error.to_string());
-    let body = render(status.as_deref().map_err(String::as_str)).into_string();
+    let body = render(status.as_deref().map_err(String::as_str), query.strip_prefix("all=")).into_string();
 
     HttpResponse::Ok()
         .content_type("text/html; charset=utf-8")
@@ -74,7 +75,8 @@ fn password_digest(request: &HttpRequest) -> Option<Digest> {
     Some(Digest::of(password))
 }
 
-fn render(status: Result<&MeshStatus, &str>) -> Html {
+/// `expanded` is the ID of the findings whose machines are all named.
+fn render(status: Result<&MeshStatus, &str>, expanded: Option<&str>) -> Html {
     let (is_ok, verdict) = match status {
         Ok(status) => (status.ok, status.verdict.clone()),
         Err(why) => (false, format!("the state of the mesh is not known: {why}")),
@@ -89,15 +91,15 @@ fn render(status: Result<&MeshStatus, &str>) -> Html {
         main #main {
             p.notice.bad #stale hidden role="alert" { "This page is out of date, because quartermaster-mesh serve does not respond." }
             h1.notice.(if is_ok { "good" } else { "bad" }) #verdict { (mark) " " (Text(&verdict)) }
-            @if let Ok(status) = status { (details(status)) }
+            @if let Ok(status) = status { (details(status, expanded)) }
         }
     };
     document(&html! { (mark) " " (Text(&verdict)) " · Quartermaster mesh" }, "mesh", &body)
 }
 
-fn details(status: &MeshStatus) -> Html {
+fn details(status: &MeshStatus, expanded: Option<&str>) -> Html {
     html! {
-        @if !status.findings.is_empty() { (findings_section(status)) }
+        @if !status.findings.is_empty() { (findings_section(status, expanded)) }
         (machines_section(status))
         (rollouts_section(status))
         (services_section(status))
@@ -105,7 +107,7 @@ fn details(status: &MeshStatus) -> Html {
     }
 }
 
-fn findings_section(status: &MeshStatus) -> Html {
+fn findings_section(status: &MeshStatus, expanded: Option<&str>) -> Html {
     html! {
         section #findings {
             h2 { "Modules that are not applied" }
@@ -115,7 +117,9 @@ fn findings_section(status: &MeshStatus) -> Html {
                     @for group in status.findings.iter().take(MAX_FINDINGS) {
                         // The worst states come first, so this means failed or offline.
                         @let severity = if group.state <= PolledState::Offline { "bad" } else { "warn" };
-                        @let named = group.machines.get(..MAX_NAMED).unwrap_or(&group.machines);
+                        // The reason is no part of the ID, because it may contain an age.
+                        @let id = Digest::of(format!("{} {}", group.module, group.state.name()).as_bytes()).hex();
+                        @let most = if expanded == Some(&id) { usize::MAX } else { MAX_NAMED };
                         tr {
                             td.many { (count(group.machines.len())) }
                             th scope="row" { (Text(&group.module)) }
@@ -124,8 +128,10 @@ fn findings_section(status: &MeshStatus) -> Html {
                                 " " (Text(&group.reason))
                                 p { "Fix: " (fix(&group.fix)) }
                                 p.said.host {
-                                    (Text(named.join(" ")))
-                                    @if group.machines.len() > MAX_NAMED { " …" }
+                                    @for name in group.machines.iter().take(most) { (Text(name)) " " }
+                                    @if group.machines.len() > most {
+                                        a href={ "/?all=" (id) "#findings" } { "Show all " (count(group.machines.len())) }
+                                    }
                                 }
                             }
                         }

@@ -1,7 +1,7 @@
 //! The files of the manual, built into the binary.
 //!
 //! The web listener serves them below `/docs/`, so that links to the manual work without internet access and in the
-//! container image, which has no `/usr/share/doc`. A test checks that no page of `docs/` is missing.
+//! container image, which has no `/usr/share/doc`. A test checks that no page or picture of `docs/` is missing.
 
 /// A Markdown page.
 #[derive(Debug, Clone, Copy)]
@@ -86,9 +86,27 @@ pub(super) static PAGES: &[ManualPage] = pages![
     "docs/upgrading.md",
 ];
 
-/// The manual's only diagram. Its screenshots are not built in.
-pub(in crate::web) const DIAGRAM_URL: &str = "/docs/pictures/concepts.svg";
-pub(in crate::web) const DIAGRAM: &str = include_str!("../../../../docs/pictures/concepts.svg");
+/// An image in the manual.
+pub(in crate::web) struct Picture {
+    /// The path in the repository, and the URL without its leading `/`.
+    pub path: &'static str,
+    pub content_type: &'static str,
+    pub bytes: &'static [u8],
+}
+
+macro_rules! pictures {
+    ( $( $path:literal: $content_type:literal, )+ ) => {
+        &[ $( Picture { path: $path, content_type: $content_type, bytes: include_bytes!(concat!("../../../../", $path)) }, )+ ]
+    };
+}
+
+pub(in crate::web) static PICTURES: &[Picture] = pictures![
+    "docs/pictures/concepts.svg": "image/svg+xml",
+    "docs/pictures/fleet-dark.png": "image/png",
+    "docs/pictures/fleet.png": "image/png",
+    "docs/pictures/host.png": "image/png",
+    "docs/pictures/phone.png": "image/png",
+];
 
 impl ManualPage {
     /// Finds a page by its path in the repository.
@@ -99,6 +117,14 @@ impl ManualPage {
     /// Finds a page by the part of its URL after `/docs/`.
     pub(crate) fn named(name: &str) -> Option<Self> {
         PAGES.iter().copied().find(|page| page.name() == name)
+    }
+
+    /// The page with which a directory begins, by the part of its URL after `/docs/`.
+    pub(crate) fn first_in(directory: &str) -> Option<Self> {
+        match directory.trim_end_matches('/') {
+            "" => Self::named("contents.md"),
+            directory => Self::named(&format!("{directory}/index.md")),
+        }
     }
 
     fn name(self) -> &'static str {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use maud::Html;
 use pulldown_cmark::{Alignment, Event, LinkType, Options, Parser, Tag, TagEnd};
 
-use super::files::{DIAGRAM_URL, ManualPage};
+use super::files::ManualPage;
 
 /// Renders Markdown from the file at this path in the repository.
 pub(in crate::web) fn render(markdown: &str, source: &str) -> Html {
@@ -35,13 +35,9 @@ pub(in crate::web) fn render(markdown: &str, source: &str) -> Html {
             }
         }
         Event::Start(Tag::Image { link_type, dest_url, title, id }) => {
-            if DIAGRAM_URL.strip_prefix('/') == Some(resolve(&dest_url, source).as_str()) {
-                endings.push(Event::End(TagEnd::Image));
-                Event::Start(Tag::Image { link_type, dest_url: DIAGRAM_URL.into(), title, id })
-            } else {
-                endings.push(Event::Text(")".into()));
-                Event::Text("(Screenshot: ".into())
-            }
+            endings.push(Event::End(TagEnd::Image));
+            let dest_url = format!("/{}", resolve(&dest_url, source)).into();
+            Event::Start(Tag::Image { link_type, dest_url, title, id })
         }
         Event::End(TagEnd::Link | TagEnd::Image) => endings.pop().unwrap_or(event),
         // Alignment would become an inline style, which the content security policy forbids.
@@ -121,7 +117,7 @@ mod tests {
             ("[a](../../SECURITY.md#b)", "<a href=\"/docs/SECURITY.md#b\">a</a>"),
             ("[a](#busy)", "<a href=\"#busy\">a</a>"),
             ("[a](../../examples/helpers)", "a (examples/helpers in the source code)"),
-            ("![a](../pictures/host.png)", "(Screenshot: a)"),
+            ("![a](../pictures/host.png)", "<img src=\"/docs/pictures/host.png\" alt=\"a\" />"),
             ("![a](../pictures/concepts.svg)", "<img src=\"/docs/pictures/concepts.svg\" alt=\"a\" />"),
             ("a <b>", "a &lt;b&gt;"),
         ] {

@@ -10,7 +10,7 @@ mod markdown;
 use maud::{Html, html};
 use quartermaster_common::page::{self, Text};
 
-pub(in crate::web) use self::files::{DIAGRAM, DIAGRAM_URL, ManualPage};
+pub(in crate::web) use self::files::{ManualPage, PICTURES};
 pub(super) use self::markdown::render;
 
 /// A longer message has no links, in bytes. It is rendered in one piece, so that it is truncated as a whole.
