@@ -10,12 +10,13 @@ use serde_json::json;
 
 use super::WebApp;
 use super::access::Denied;
+use super::feedback::Feedback;
 use super::form::{ChangeForm, Mistake};
 use super::list::{HostsParameters, InvalidParameter};
 use super::live::{FleetParameters, LiveView};
 use super::login::ReturnTo;
 use super::outdated::OutdatedParameters;
-use super::pages::{self, ManualPage, PageKind, parts};
+use super::pages::{self, ManualPage, PageKind, Part, parts};
 use super::visit::{Visit, public_page, redirect, refusal_page};
 use crate::api::ApiError;
 
@@ -59,15 +60,10 @@ pub(super) async fn hosts(
         }
     };
 
-    let (status, own_parts) = match list.parts(&app.state, visit.visitor.admin().is_some()).await {
-        Ok(own_parts) => (StatusCode::OK, own_parts),
-        Err(error) => {
-            let Some(mistake) = Mistake::of("hosts", &ChangeForm::default(), &error) else {
-                return visit.error(&error).await;
-            };
-            visit.feedback.mistake = Some(mistake);
-            (StatusCode::BAD_REQUEST, Vec::new())
-        }
+    let found = list.parts(&app.state, visit.visitor.admin().is_some()).await;
+    let (status, own_parts) = match parts_or_mistake(found, "hosts", &mut visit.feedback) {
+        Ok(shown) => shown,
+        Err(error) => return visit.error(&error).await,
     };
 
     let data = app.page_data().await;
@@ -107,13 +103,36 @@ pub(super) async fn outdated(
     request: HttpRequest,
     parameters: Option<web::Query<OutdatedParameters>>,
 ) -> HttpResponse {
-    let visit = match Visit::of(&app, &request).await {
+    let mut visit = match Visit::of(&app, &request).await {
         Ok(visit) => visit,
         Err(refusal) => return *refusal,
     };
+    let Some(web::Query(shown)) = parameters else {
+        let what = InvalidParameter::Syntax.to_string();
+        return visit.message(StatusCode::BAD_REQUEST, "Invalid request", &what).await;
+    };
 
-    let own_parts = parameters.map_or_default(web::Query::into_inner).parts(&app.state);
-    visit.page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &pages::outdated(&own_parts)).await
+    let is_admin = visit.visitor.admin().is_some();
+    match parts_or_mistake(shown.parts(&app.state, is_admin).await, "diff", &mut visit.feedback) {
+        Ok((status, own_parts)) => {
+            let content = pages::outdated(&own_parts, &shown.select, is_admin, &mut visit.feedback);
+            visit.page(status, PageKind::Outdated, "Outdated servers", &content).await
+        }
+        Err(error) => visit.error(&error).await,
+    }
+}
+
+/// The status and the parts of a page with filters. After a mistake in those, it only has their form.
+fn parts_or_mistake(
+    found: Result<Vec<Part>, ApiError>,
+    operation: &'static str,
+    feedback: &mut Feedback,
+) -> Result<(StatusCode, Vec<Part>), ApiError> {
+    found.map(|parts| (StatusCode::OK, parts)).or_else(|error| {
+        let status = StatusCode::from(&error);
+        feedback.mistake = Some(Mistake::of(operation, &ChangeForm::default(), &error).ok_or(error)?);
+        Ok((status, Vec::new()))
+    })
 }
 
 /// `/invitations`: the valid invitations.

@@ -38,7 +38,8 @@ pub(super) struct Mistake {
 impl Mistake {
     /// `None` if the error is not about the input.
     pub(super) fn of(operation: &'static str, form: &ChangeForm, error: &ApiError) -> Option<Self> {
-        let field = error.at()?.strip_prefix('/')?.to_owned();
+        let at = if matches!(error, ApiError::ColumnsNeedAdmin) { "/select" } else { error.at()? };
+        let field = at.strip_prefix('/')?.to_owned();
         Some(Self { operation, field, text: error_text(error), form: form.clone() })
     }
 }
@@ -54,6 +55,7 @@ pub(super) fn error_text(error: &ApiError) -> String {
         "valid_for" => "Valid for",
         "labels" => "Labels",
         "key" => "Host key",
+        "select" => "Selectors",
         "cause" => "Cause",
         "expires_within" => "Expires within",
         _ => return what.clone(),

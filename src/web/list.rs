@@ -15,7 +15,8 @@ use serde::Deserialize;
 
 use super::WebState;
 use super::pages::{Part, ServerMarks, hosts_parts, unknown_hosts_parts};
-use crate::api::{ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
+use super::selectors::SelectorInput;
+use crate::api::{ADMIN_HOSTS, ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Column {
@@ -130,6 +131,7 @@ impl Order {
 pub(super) struct HostsParameters {
     /// A part of the name, or names and patterns.
     q: String,
+    select: SelectorInput,
     state: String,
     cause: String,
     expires: String,
@@ -144,7 +146,7 @@ pub(super) struct HostsParameters {
 
 impl HostsParameters {
     pub(super) fn list(self) -> Result<HostList, InvalidParameter> {
-        let Self { q, state, cause, expires, mark, sort, after, skip } = self;
+        let Self { q, select, state, cause, expires, mark, sort, after, skip } = self;
         let state = match non_empty(&state) {
             Some(name) => Some(HostState::from_name(&name).ok_or(InvalidParameter::State(name))?),
             None => None,
@@ -174,7 +176,7 @@ impl HostsParameters {
             query.text = non_empty(&q);
         }
 
-        let mut list = HostList { query, only_blocked, order, skip };
+        let mut list = HostList { query, select, only_blocked, order, skip };
         if list.is_paged_by_name() {
             list.query.after = non_empty(&after);
             list.skip = 0;
@@ -205,7 +207,9 @@ fn non_empty(text: &str) -> Option<String> {
 /// One page of the list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostList {
+    /// Without the selectors, which are only parsed for a request, so that a mistake in them is shown in the form.
     pub query: HostQuery,
+    pub select: SelectorInput,
     /// Only servers whose renewal is blocked.
     only_blocked: bool,
     pub order: Order,
@@ -254,6 +258,7 @@ impl HostList {
         let sort = order.parameter();
         let parameters = [
             ("q", search.as_str()),
+            ("select", self.select.as_str()),
             ("state", state.map_or("", HostState::name)),
             ("cause", cause.as_deref().unwrap_or_default()),
             ("expires", expires_within.as_deref().unwrap_or_default()),
@@ -280,7 +285,7 @@ impl HostList {
 
     /// The live parts of this page. Its marks come from the latest preflight checks of this instance.
     pub(super) async fn parts(&self, state: &WebState, admin: bool) -> Result<Vec<Part>, ApiError> {
-        match self.find(state).await {
+        match self.find(state, admin).await {
             Ok(found) => Ok(hosts_parts(self, &found, admin, |host| marks(state, host))),
             // For example, it is not known yet which servers are outdated. An open page shows them as soon as it is.
             Err(ApiError::NotNow { state }) => Ok(unknown_hosts_parts(&state)),
@@ -288,17 +293,24 @@ impl HostList {
         }
     }
 
-    /// The names of the servers on all pages.
+    /// The names of the servers on all pages, as an admin sees them.
     pub(super) async fn all_names(&self, state: &WebState) -> Result<Vec<Identity>, ApiError> {
         let mut names = Vec::new();
-        self.read_all(state, |hosts, _| names.extend(hosts.into_iter().map(|host| host.identity))).await?;
+        self.read_all(state, true, |hosts, _| names.extend(hosts.into_iter().map(|host| host.identity)))
+            .await?;
         Ok(names)
     }
 
+    /// Asks for one page of the operation `hosts`, with the list's selectors.
+    async fn ask(&self, state: &WebState, admin: bool, query: &HostQuery) -> Result<HostsReport, ApiError> {
+        let operation = if admin && self.select.has_columns() { ADMIN_HOSTS } else { "hosts" };
+        state.ask(operation, &HostQuery { select: self.select.selectors()?, ..query.clone() }).await
+    }
+
     /// The servers on this page.
-    async fn find(&self, state: &WebState) -> Result<HostsReport, ApiError> {
+    async fn find(&self, state: &WebState, admin: bool) -> Result<HostsReport, ApiError> {
         if self.is_paged_by_name() {
-            return state.ask("hosts", &self.query).await;
+            return self.ask(state, admin, &self.query).await;
         }
 
         let mut rows: Vec<HostView> = Vec::new();
@@ -310,7 +322,7 @@ impl HostList {
             rows.truncate(self.skip.saturating_add(self.query.page_size()));
         };
 
-        let mut found = self.read_all(state, keep_first).await?;
+        let mut found = self.read_all(state, admin, keep_first).await?;
         found.page.hosts = rows.into_iter().skip(self.skip).collect();
         found.page.total = total;
         found.page.is_approximate = false;
@@ -322,11 +334,12 @@ impl HostList {
     async fn read_all(
         &self,
         state: &WebState,
+        admin: bool,
         mut take: impl FnMut(Vec<HostView>, bool),
     ) -> Result<HostsReport, ApiError> {
         let mut query = HostQuery { most: HOSTS_PER_MESSAGE, after: None, ..self.query.clone() };
         loop {
-            let mut found: HostsReport = state.ask("hosts", &query).await?;
+            let mut found = self.ask(state, admin, &query).await?;
             let mut hosts = std::mem::take(&mut found.page.hosts);
             hosts.retain(|host| !self.only_blocked || marks(state, host).is_blocked);
             take(hosts, found.has_rules);

@@ -235,7 +235,7 @@ impl LiveView {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &app.live.rates.lock().of(*range)))],
             Self::Hosts(list) => list.parts(state, admin).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
-            Self::Outdated(shown) => shown.parts(state),
+            Self::Outdated(shown) => shown.parts(state, admin).await?,
             Self::Invitations => pages::invitations_parts(&state.ask("invitations", &()).await?, admin),
             Self::Removed => pages::removed_parts(&state.ask("removed", &()).await?),
             Self::Header => Vec::new(),
@@ -287,6 +287,7 @@ pub(super) async fn hosts(
     parameters: web::Query<HostsParameters>,
 ) -> HttpResponse {
     match parameters.into_inner().list() {
+        Ok(list) if list.select.has_columns() => events(app, &request, LiveView::Header).await,
         Ok(list) => events(app, &request, LiveView::Hosts(Box::new(list))).await,
         Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
     }
@@ -307,7 +308,9 @@ pub(super) async fn outdated(
     request: HttpRequest,
     parameters: web::Query<OutdatedParameters>,
 ) -> HttpResponse {
-    events(app, &request, LiveView::Outdated(parameters.into_inner())).await
+    let shown = parameters.into_inner();
+    let view = if shown.select.has_columns() { LiveView::Header } else { LiveView::Outdated(shown) };
+    events(app, &request, view).await
 }
 
 /// `/events/invitations`

@@ -20,6 +20,7 @@ mod rate;
 mod reprovision;
 mod retry;
 mod routes;
+mod selectors;
 mod sessions;
 #[cfg(test)]
 mod tests;

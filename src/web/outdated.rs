@@ -9,6 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::WebState;
 use super::pages::{self, Part};
+use super::selectors::SelectorInput;
+use crate::api::{ApiError, UnreadableRows, select_configured};
 
 const MAX_GROUPS: usize = 200;
 /// How many servers each group names in the table of all groups.
@@ -20,6 +22,7 @@ const NAMES_PER_PAGE: usize = 500;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(super) struct OutdatedParameters {
+    pub select: SelectorInput,
     /// The [`group_id`] of the only group to show.
     group: String,
     /// Its names begin after this one.
@@ -28,21 +31,36 @@ pub(super) struct OutdatedParameters {
 
 impl OutdatedParameters {
     /// The live part of the page.
-    pub(super) fn parts(&self, state: &WebState) -> Vec<Part> {
+    pub(super) async fn parts(&self, state: &WebState, admin: bool) -> Result<Vec<Part>, ApiError> {
         let tracker = &state.api.tracker;
-        let groups = |named| tracker.forecaster.groups(&tracker.forecaster.servers(), named);
+        let selected = select_configured(&state.api, &self.select.selectors()?, admin).await?;
+        let unreadable = UnreadableRows::of(&selected);
+        let groups = |named| {
+            if admin {
+                tracker.forecaster.groups_for_admins(&selected.hosts, named)
+            } else {
+                tracker.forecaster.groups(&selected.hosts, named)
+            }
+        };
 
         if !self.group.is_empty() {
             let group = groups(usize::MAX).into_iter().find(|group| group_id(group) == self.group);
             let (group, has_more) = group.map(|group| page_of(group, &self.after)).unzip();
-            return pages::group_parts(group.as_ref(), has_more == Some(true));
+            return Ok(pages::group_parts(
+                group.as_ref(),
+                &self.select,
+                unreadable.as_ref(),
+                has_more == Some(true),
+            ));
         }
 
         let mut groups = groups(NAMES_PER_GROUP);
         let is_partial = groups.len() > MAX_GROUPS || tracker.view().is_partial;
         PreflightGroup::keep_most_important(&mut groups, MAX_GROUPS);
         groups.sort_by_key(|group| urgency(group.preflight.result));
-        pages::outdated_parts(&groups, tracker.forecaster.summary().not_checked, is_partial)
+
+        let not_checked = tracker.forecaster.summary().not_checked;
+        Ok(pages::outdated_parts(&groups, &self.select, unreadable.as_ref(), not_checked, is_partial))
     }
 }
 

@@ -6,6 +6,7 @@ use quartermaster_common::page::Text;
 use super::manual::with_code;
 use crate::web::feedback::Feedback;
 use crate::web::form::Mistake;
+use crate::web::selectors::SelectorInput;
 
 /// The state of one form: new, or shown again because of a mistake.
 #[derive(Default)]
@@ -53,7 +54,7 @@ impl Draft {
         let is_prose = fields == ["why"];
 
         html! {
-            input id=[id] name=(name) type=[kind] value=[(!value.is_empty()).then_some(Text(value))]
+            input id=[id] type=[kind] name=(name) value=[(!value.is_empty()).then_some(Text(value))]
                 placeholder=[placeholder] maxlength=[max_length] required[is_required] autocomplete="off"
                 spellcheck=[(!is_prose).then_some("false")] autocapitalize=[(!is_prose).then_some("none")]
                 aria-invalid=[is_invalid.then_some("true")] aria-describedby=[is_invalid.then_some("mistake")]
@@ -74,6 +75,25 @@ impl Draft {
             max_length,
             is_required,
         })
+    }
+
+    /// The field for the selectors of a list.
+    pub(super) fn selectors(&self, entered: &SelectorInput, is_admin: bool) -> Html {
+        let input = Input {
+            id: Some("select"),
+            name: "select",
+            fields: &["select"],
+            kind: Some("search"),
+            value: entered.as_str(),
+            placeholder: Some(if is_admin {
+                "network=east row.role=db"
+            } else {
+                "network=east label.role=db"
+            }),
+            max_length: Some(1000),
+            is_required: false,
+        };
+        html! { label.wide { "Selectors " (self.input(&input)) } }
     }
 
     /// The field for labels.

@@ -13,7 +13,7 @@ use super::manual::with_code;
 use super::marks::ServerMarks;
 use super::overview::{Part, host_link, state_label};
 use super::part;
-use crate::api::{HostsReport, servers};
+use crate::api::{HostsReport, UnreadableRows, servers};
 use crate::web::access::Visitor;
 use crate::web::feedback::Feedback;
 use crate::web::list::{Column, HostList};
@@ -59,9 +59,10 @@ pub(in crate::web) fn hosts(
         form.filter action="/hosts" method="get" {
             (draft.error())
             label.wide { "Name (substring or patterns) " (draft.input(&name)) }
+            (draft.selectors(&list.select, visitor.admin().is_some()))
             (choice("state", "State", &states, state))
             @if !causes.is_empty() { (choice("cause", "Cause", &causes, cause)) }
-            (choice("mark", "Marked as", &[("blocked", "renewal blocked"), ("outdated", "outdated")], list.mark()))
+            (choice("mark", "Marked as", &[("blocked", "blocked"), ("outdated", "outdated")], list.mark()))
             @if let Some(time) = &search.expires_within {
                 (choice("expires", "Expires within", &[(time, time)], time))
             }
@@ -118,7 +119,9 @@ pub(in crate::web) fn hosts_parts(
             }
         }
     };
-    vec![("list", table(list, found, marks_of)), ("retry", retry)]
+
+    let servers = html! { (unreadable_rows(found.unreadable_rows.as_ref())) (table(list, found, marks_of)) };
+    std::iter::once(("list", servers)).chain(admin.then_some(("retry", retry))).collect()
 }
 
 fn table(list: &HostList, found: &HostsReport, marks_of: impl Fn(&HostView) -> ServerMarks) -> Html {
@@ -149,6 +152,15 @@ fn table(list: &HostList, found: &HostsReport, marks_of: impl Fn(&HostView) -> S
         p.paging {
             @if !list.is_first_page() { a href=(list.url(list.order)) { "First page" } " " }
             @if let Some(next) = list.next_url(found) { a rel="next" href=(next) { "Next page" } }
+        }
+    }
+}
+
+/// Names the servers that the selectors could not examine.
+pub(super) fn unreadable_rows(rows: Option<&UnreadableRows>) -> Html {
+    html! {
+        @if let Some(rows) = rows {
+            div.notice.bad role="alert" { @for line in rows.lines() { div { (with_code(&line)) } } }
         }
     }
 }

@@ -238,8 +238,13 @@ pub(super) fn refusal(why: &str, return_to: &ReturnTo) -> Html {
     html! {
         div.message {
             h1 { "Access denied" }
-            p.why { @if return_to.dropped_button().is_some() { "Nothing was changed: " } (with_code(why)) }
-            p { a href=(Text(return_to.page())) { "Go back" } }
+            @if return_to.dropped_button().is_some() {
+                p.why { "Nothing was changed: " (with_code(why)) }
+                p { a href=(Text(return_to.page())) { "Back to the form" } }
+            } @else {
+                p.why { (with_code(why)) }
+                p { a href="/" { "Back to the fleet" } }
+            }
         }
     }
 }

@@ -94,7 +94,7 @@ async fn buttons_are_for_admins_and_no_event_holds_the_token_of_a_form() {
         tokio::task::spawn_blocking(move || (admin.parts().to_string(), reader.parts().to_string()))
             .await
             .unwrap();
-    assert!(admin.contains("pause") && admin.contains(">Retry all<"));
+    assert!(admin.contains("pause") && admin.contains(">Retry all (2)<"));
     assert!(!reader.contains("<button"));
     assert!(!admin.contains(&csrf));
     site.close().await;

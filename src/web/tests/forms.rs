@@ -96,10 +96,10 @@ async fn mistake_is_shown_in_its_form_with_the_input() {
         (
             "/removed",
             "Remove",
-            &format!("confirm.remove={long}"),
-            "Name: the value",
+            "confirm.remove=a+b&field.revoke=true",
+            "Name: it has a space",
             "confirm.remove",
-            &["\"xxx"],
+            &["\"a b\"", "\"true\" selected"],
         ),
     ] {
         let page = admin.follow(admin.press(&admin.get(path).await, label, typed).await).await;
@@ -116,6 +116,10 @@ async fn mistake_is_shown_in_its_form_with_the_input() {
     let again = admin.press(&shown, "Forget", "why=+").await;
     assert!(form_with_mistake(&again).contains("Reason: it is required"), "{again:?}");
     assert_eq!(admin.press(&again, "Forget", "why=gone").await.status, 303);
+
+    let outdated = admin.get("/outdated?select=colour%3Dred").await;
+    let form = form_with_mistake(&outdated);
+    assert!(form.contains("Selectors: ") && form.contains("value=\"colour=red\""), "{form}");
 
     let search = admin.get(&format!("/hosts?q={long}&state=failed")).await;
     let form = form_with_mistake(&search);
@@ -193,6 +197,18 @@ async fn bulk_retry_applies_to_all_pages_of_the_filtered_list() {
     let retried: Vec<_> =
         requests.iter().flat_map(|(_, request)| request["names"].as_array().unwrap()).collect();
     assert_eq!(json!(retried), json!(names));
+
+    // Selectors count too, and a mistake in them selects nothing.
+    admin.site.desk.more_hosts.lock().unwrap()[8].network = Some("east".to_owned());
+    let east = admin.get("/hosts?select=network%3Deast&cause=helper").await;
+    admin.press(&east, "Retry 1 server", "").await;
+    assert_eq!(admin.changes()[0].1["names"], json!(["zone007"]));
+
+    let fields =
+        format!("csrf={}&cause=helper&filter={}", east.csrf(), in_url("select=%22network&cause=helper"));
+    let page = admin.site.submit(&admin.cookie, &fields).await;
+    assert!(form_with_mistake(&page).contains("Selectors: "), "{page:?}");
+    assert_eq!(admin.changes(), []);
 
     // The servers have left the list since it was shown.
     admin.site.desk.more_hosts.lock().unwrap().clear();

@@ -99,6 +99,7 @@ async fn blocked_server_is_marked_and_not_green() {
         assert!(page.contains("✗ renewal blocked") && !page.contains("dot serving"), "{path}: {page}");
         assert!(page.contains("href=\"/docs/rotation.md\""), "{path}: {page}");
     }
+    assert_eq!(names(&site.get("/hosts?mark=blocked").await.body), ["stuck"]);
     for path in ["/hosts?q=done-1", "/hosts/done-1.example.net"] {
         let page = site.get(path).await.body;
         assert!(!page.contains("renewal blocked") && page.contains("dot serving"), "{path}: {page}");

@@ -140,6 +140,9 @@ impl FakeDesk {
         if fields["why"] == "" {
             return Err(ApiError::BadInput { at: "/why".to_owned(), what: "it is required".to_owned() });
         }
+        if fields.get("name").is_some_and(|name| name == "a b") {
+            return Err(ApiError::BadInput { at: "/name".to_owned(), what: "it has a space".to_owned() });
+        }
         if operation.name == "discover" {
             return Err(ApiError::NotNow { state: "paused".to_owned() });
         }
@@ -171,6 +174,7 @@ impl FakeDesk {
             would_remove: preview,
             warning: self.warning.lock().unwrap().clone(),
             unsaved: false,
+            unreadable_rows: None,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
             operation,
@@ -197,7 +201,9 @@ fn invitations(ids: &[&str]) -> Value {
 fn found(hosts: Vec<HostView>, query: &HostQuery) -> HostsReport {
     let fits = |host: &HostView| {
         let cause = host.failure.as_ref().map(|failure| &failure.cause);
+        let network = host.network.as_ref().map(|network| format!("network={network}"));
         query.state.is_none_or(|state| state == host.state)
+            && query.select.iter().all(|selector| Some(selector) == network.as_ref())
             && (query.cause.is_none() || query.cause.as_ref() == cause)
             && query.text.as_ref().is_none_or(|text| host.identity.as_str().contains(text.as_str()))
             && (query.names.is_empty() || query.names.iter().any(|name| host.identity.matches(name)))
@@ -213,6 +219,7 @@ fn found(hosts: Vec<HostView>, query: &HostQuery) -> HostsReport {
     hosts.truncate(most);
     HostsReport {
         spellings: None,
+        unreadable_rows: None,
         has_rules: false,
         instance: "prov1.example.net".to_owned(),
         page: HostPage { hosts, next, total, shared: 0, is_approximate: false },

@@ -21,7 +21,8 @@ async fn start(site: &Site, dir: &tempfile::TempDir) -> [Member; 2] {
     }
 
     let shared = format!("cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\n{FLEET_LOGIN}");
-    let tls = "listen_tls: {certificate: web.pem, key: web.key}\nweb: {admin_token_file: admin}";
+    let tls = "listen_tls: {certificate: DIR/web.pem, key: DIR/web.key}\nweb: {admin_token_file: DIR/admin}";
+    let tls = tls.replace("DIR", dir.path().to_str().unwrap());
     let second = members(site, dir, 2, &format!("{shared}\n{tls}")).remove(1);
     let first = members(site, dir, 1, &format!("{shared}\nweb: {{anonymous_read: true}}")).remove(0);
 

@@ -20,6 +20,7 @@ mod host_keys;
 mod losses;
 pub(crate) mod port;
 mod results;
+pub(crate) mod selection;
 mod summary;
 mod sweep;
 
@@ -36,8 +37,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
-use self::port::{Decider, PreflightInput, PreflightPort};
+use self::port::{CredentialTerm, Decider, PreflightInput, PreflightPort};
 use self::results::{CheckTrigger, FinishedBatch};
+use self::selection::KeptSelections;
 use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
 use crate::model::PreflightResult;
@@ -78,11 +80,18 @@ pub struct Forecaster {
     summary: Mutex<Option<CachedForecast>>,
     /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
     facts: Mutex<FactStore>,
+    selections: Mutex<KeptSelections>,
 }
 
 impl Forecaster {
     pub(crate) fn new(settings: Arc<TrackerSettings>, store: Arc<ServerStore>) -> Self {
-        Self { settings, store, summary: Mutex::new(None), facts: Mutex::default() }
+        Self {
+            settings,
+            store,
+            summary: Mutex::new(None),
+            facts: Mutex::default(),
+            selections: Mutex::default(),
+        }
     }
 
     /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample
@@ -327,7 +336,14 @@ impl Forecaster {
     fn preflight_input(&self, host: &Identity) -> Option<PreflightInput> {
         let snapshot =
             self.store.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
-        Some(PreflightInput { host: host.clone(), snapshot })
+        Some(PreflightInput { host: host.clone(), snapshot, term: self.credential_term(host) })
+    }
+
+    /// `None` if it is not known when the server's credentials were issued or when they expire.
+    pub fn credential_term(&self, host: &Identity) -> Option<CredentialTerm> {
+        let credential = self.store.lock().records.get(host)?.credential;
+        let began = Some(credential.began()).filter(|began| !began.is_unset())?;
+        Some(CredentialTerm { began: began.0, expires: credential.expires?.0 })
     }
 
     /// Runs the preflight checks of these servers in order until `time` is up, and returns how many are done. A batch

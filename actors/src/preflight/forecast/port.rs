@@ -7,8 +7,10 @@
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use serde::{Deserialize, Serialize};
 
-use crate::model::{InstanceKeys, KeySet, PreflightResult};
+use crate::model::{InstanceKeys, KeySet, PreflightResult, SelectionError, Selectors};
+use crate::preflight::RowSelection;
 use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What produces the configurations of servers.
@@ -29,6 +31,15 @@ pub enum Decider {
 pub struct PreflightInput {
     pub host: Identity,
     pub snapshot: Option<SealedSnapshot>,
+    /// `None` if it is not known when the server's credentials expire.
+    pub term: Option<CredentialTerm>,
+}
+
+/// When a server's token or certificate was issued and when it expires, in Unix seconds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct CredentialTerm {
+    pub began: i64,
+    pub expires: i64,
 }
 
 /// Runs preflight checks, and gives access to the keys and rules that they use.
@@ -76,6 +87,14 @@ pub trait PreflightPort: Send + Sync {
     /// Whether a check may read facts. If not, they are not loaded for it.
     fn needs_facts(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
+    }
+
+    /// Opens the inventory of the rules, to select servers by the columns that these selectors name.
+    fn row_selection<'a>(
+        &'a self,
+        _: &'a Selectors,
+    ) -> BoxFuture<'a, Result<RowSelection<'a>, SelectionError>> {
+        Box::pin(async { Err(SelectionError::NoInventory) })
     }
 
     /// Runs the preflight checks. Returns one result for each input, in the same order.
