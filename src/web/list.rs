@@ -10,7 +10,6 @@ use actix_web::web::Query;
 use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_actors::scheduler::{HostQuery, HostView};
 use quartermaster_common::page::in_url;
-use quartermaster_proto::choria::Identity;
 use serde::Deserialize;
 
 use super::WebState;
@@ -294,10 +293,12 @@ impl HostList {
     }
 
     /// The names of the servers on all pages, as an admin sees them.
-    pub(super) async fn all_names(&self, state: &WebState) -> Result<Vec<Identity>, ApiError> {
+    pub(super) async fn all_names(&self, state: &WebState) -> Result<Vec<String>, ApiError> {
         let mut names = Vec::new();
-        self.read_all(state, true, |hosts, _| names.extend(hosts.into_iter().map(|host| host.identity)))
-            .await?;
+        self.read_all(state, true, |hosts, _| {
+            names.extend(hosts.iter().map(|host| host.identity.to_string()))
+        })
+        .await?;
         Ok(names)
     }
 

@@ -10,7 +10,7 @@ use super::support::*;
 /// The names in the table, without their domain.
 fn names(page: &str) -> Vec<String> {
     let rows = page.split("><th scope=\"row\"><a class=\"host\" href=\"/hosts/").skip(1);
-    rows.map(|row| row.split('.').next().unwrap().to_owned()).collect()
+    rows.map(|row| row.split(['.', '"']).next().unwrap().to_owned()).collect()
 }
 
 /// Where the link with this text leads.
