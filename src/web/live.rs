@@ -21,7 +21,7 @@ use futures::Stream;
 use maud::html;
 use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
-use quartermaster_actors::scheduler::{FleetOverview, RetriedHosts};
+use quartermaster_actors::scheduler::FleetOverview;
 use quartermaster_common::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
@@ -29,12 +29,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::access::StreamCredential;
 use super::list::{HostList, HostsParameters};
+use super::outdated::OutdatedParameters;
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
-use super::selectors::OutdatedParameters;
 use super::{WebApp, pages};
-use crate::api::{ApiError, StatusReply, StatusReport, UnreadableRows, select_configured};
+use crate::api::{ApiError, StatusReply, StatusReport};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(800);
@@ -185,6 +185,8 @@ pub(super) async fn keep_updated(app: Weak<WebApp>, mut run_state: RunStateRecei
 
         if is_tick {
             app.sample_rates();
+            // A secret that nobody has fetched must not stay in memory.
+            app.outcomes.lock().expire(Instant::now());
         }
         let has_viewers = app.live.viewers.available_permits() < MAX_VIEWERS;
         if has_viewers {
@@ -198,23 +200,11 @@ pub(super) async fn keep_updated(app: Weak<WebApp>, mut run_state: RunStateRecei
 #[serde(default)]
 pub(super) struct FleetParameters {
     range: String,
-    /// After a retry of failing servers: how many are retried.
-    retried: Option<usize>,
-    /// How many are not, because each needs an operator's decision.
-    undecided: usize,
-    /// The instance stopped responding before it had reached all of them.
-    unfinished: bool,
 }
 
 impl FleetParameters {
     pub(super) fn range(&self) -> Range {
         Range::parse(&self.range).unwrap_or(Range::HOUR)
-    }
-
-    /// The result of a retry, which the redirect passes on.
-    pub(super) fn retried(&self) -> Option<RetriedHosts> {
-        let Self { undecided, unfinished, .. } = *self;
-        self.retried.map(|hosts| RetriedHosts { hosts, undecided, unfinished })
     }
 }
 
@@ -225,8 +215,7 @@ pub(super) enum LiveView {
     Fleet(Range),
     Hosts(Box<HostList>),
     Host(String),
-    /// With its selectors.
-    Outdated(Vec<String>),
+    Outdated(OutdatedParameters),
     Invitations,
     Removed,
     /// A page on which only the header and the health summary change.
@@ -246,30 +235,13 @@ impl LiveView {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &app.live.rates.lock().of(*range)))],
             Self::Hosts(list) => list.parts(state, admin).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
-            Self::Outdated(selectors) => {
-                let tracker = &state.api.tracker;
-                let selected = select_configured(&state.api, selectors, admin).await?;
-                let groups = if admin {
-                    tracker.forecaster.groups_for_admins(&selected.hosts, NAMES_PER_GROUP)
-                } else {
-                    tracker.forecaster.groups(&selected.hosts, NAMES_PER_GROUP)
-                };
-                pages::outdated_parts(
-                    groups,
-                    selectors,
-                    UnreadableRows::of(&selected).as_ref(),
-                    tracker.forecaster.summary().not_checked,
-                    tracker.view().is_partial,
-                )
-            }
+            Self::Outdated(shown) => shown.parts(state, admin).await?,
             Self::Invitations => pages::invitations_parts(&state.ask("invitations", &()).await?, admin),
             Self::Removed => pages::removed_parts(&state.ask("removed", &()).await?),
             Self::Header => Vec::new(),
         })
     }
 }
-
-const NAMES_PER_GROUP: usize = 5;
 
 /// Some pages read the whole fleet. So before a page's own parts are rendered again, it waits this many times as long
 /// as the last rendering took, up to [`MAX_PAUSE`].
@@ -336,12 +308,9 @@ pub(super) async fn outdated(
     request: HttpRequest,
     parameters: web::Query<OutdatedParameters>,
 ) -> HttpResponse {
-    let select = &parameters.select;
-    match select.selectors() {
-        Ok(_) if select.has_columns() => events(app, &request, LiveView::Header).await,
-        Ok(selectors) => events(app, &request, LiveView::Outdated(selectors)).await,
-        Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
-    }
+    let shown = parameters.into_inner();
+    let view = if shown.select.has_columns() { LiveView::Header } else { LiveView::Outdated(shown) };
+    events(app, &request, view).await
 }
 
 /// `/events/invitations`

@@ -10,7 +10,7 @@ use super::support::*;
 /// The names in the table, without their domain.
 fn names(page: &str) -> Vec<String> {
     let rows = page.split("><th scope=\"row\"><a class=\"host\" href=\"/hosts/").skip(1);
-    rows.map(|row| row.split('.').next().unwrap().to_owned()).collect()
+    rows.map(|row| row.split(['.', '"']).next().unwrap().to_owned()).collect()
 }
 
 /// Where the link with this text leads.
@@ -99,6 +99,7 @@ async fn blocked_server_is_marked_and_not_green() {
         assert!(page.contains("✗ renewal blocked") && !page.contains("dot serving"), "{path}: {page}");
         assert!(page.contains("href=\"/docs/rotation.md\""), "{path}: {page}");
     }
+    assert_eq!(names(&site.get("/hosts?mark=blocked").await.body), ["stuck"]);
     for path in ["/hosts?q=done-1", "/hosts/done-1.example.net"] {
         let page = site.get(path).await.body;
         assert!(!page.contains("renewal blocked") && page.contains("dot serving"), "{path}: {page}");
