@@ -85,7 +85,15 @@ module QuartermasterPreload
       gemfile = ENV["BUNDLE_GEMFILE"]
       bundle = gemfile ? [gemfile, "#{gemfile}.lock", gemfile.sub(/\.rb\z/, ".locked")] : []
       shared_libraries = File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten
-      [RbConfig.ruby, *shared_libraries, *$LOADED_FEATURES.grep(%r{\A/}), *bundle]
+      [RbConfig.ruby, *shared_libraries, *$LOADED_FEATURES.grep(%r{\A/}), *bundle, *trusted_authorities]
+    end
+
+    # `require "openssl"` reads the CA bundle into the store that Net::HTTP uses. OpenSSL only reads the directory of
+    # further authorities when a run needs one.
+    def trusted_authorities
+      return [] unless defined?(OpenSSL::X509::DEFAULT_CERT_FILE)
+
+      [ENV.fetch(OpenSSL::X509::DEFAULT_CERT_FILE_ENV, OpenSSL::X509::DEFAULT_CERT_FILE)]
     end
 
     def require_standard_library

@@ -21,6 +21,7 @@ use quartermaster_actors::servers::{FleetConnection, RunningServers, ServerTrack
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
 use quartermaster_common::clock::unix_ms;
+use quartermaster_common::notify::extend_start_while;
 use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
@@ -100,7 +101,7 @@ pub(super) fn build(
 ) -> Result<AppParts, AppError> {
     let has_election = config.cluster.mode == ClusterMode::Election;
     let recorder = recorder(config, has_election)?;
-    let (journal, restored) = open_journal(config)?;
+    let (journal, restored) = extend_start_while("loading the journal", || open_journal(config))?;
 
     // With an election, the instance starts on standby, and only works until its leadership expires.
     let leading_until = has_election.then(LeadingUntil::new);

@@ -11,6 +11,7 @@ mod rules;
 mod samples;
 mod scripts;
 mod support;
+mod terminal;
 mod validation;
 mod verb;
 mod wrapped;

@@ -294,6 +294,29 @@ fn change_to_the_gemfile_that_bundler_finds_is_noticed() {
 }
 
 #[test]
+fn change_to_the_ca_bundle_is_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["old", "new"] {
+        let authority = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        fs::write(dir.path().join(name), authority.cert.pem()).unwrap();
+    }
+    fs::copy(dir.path().join("old"), dir.path().join("bundle")).unwrap();
+    let ruby = "require 'openssl'\nstore = OpenSSL::SSL::SSLContext::DEFAULT_CERT_STORE\n\
+        puts JSON.generate(trusts: %w[old new].select { |name| store.verify(OpenSSL::X509::Certificate.new(File.read(name))) })";
+    Language::Ruby.write(&dir.path().join("helper"), "", ruby);
+
+    let mut command = Command::new(Language::Ruby.wrapper());
+    command.arg("./helper").env("SSL_CERT_FILE", dir.path().join("bundle")).current_dir(dir.path());
+    let mut wrapper = Wrapper::spawn(dir, &mut command);
+    for _ in 0..2 {
+        assert_eq!(wrapper.call(IDENTITY), json!({"trusts": ["old"]}));
+    }
+
+    fs::copy(wrapper.path("new"), wrapper.path("bundle")).unwrap();
+    assert_eq!(wrapper.call(IDENTITY), json!({"trusts": ["new"]}));
+}
+
+#[test]
 fn listed_module_sees_the_helper_as_the_main_module() {
     let python = r#"import library
 REGION = "north"

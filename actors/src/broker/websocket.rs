@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use quartermaster_common::USER_AGENT;
 use quartermaster_common::tls::Unverified;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -53,6 +54,7 @@ async fn upgrade(broker: &ServerAddress, stream: impl AsyncRead + AsyncWrite + U
     let stream = tokio::io::join(reader.take(MAX_RECEIVED), writer);
 
     let client = ClientBuilder::new().limits(Limits::default().max_payload_len(Some(MAX_GREETING)));
+    let client = client.add_header("user-agent".parse().ok()?, USER_AGENT.parse().ok()?).ok()?;
     let client = client.uri(&broker.to_string()).ok()?;
     let (mut messages, _) = client.connect_on(stream).await.ok()?;
 

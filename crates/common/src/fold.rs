@@ -7,6 +7,8 @@
 use std::fmt::Write as _;
 use std::os::fd::AsFd;
 
+/// The width of a terminal that reports none, such as a serial console or that of `ssh -tt` in a CI job.
+const DEFAULT_WIDTH: u16 = 80;
 /// The end of a line on which a command does not end.
 const CONTINUATION: &str = " \\";
 /// Continuation lines are indented by this much more than the first.
@@ -34,10 +36,13 @@ pub fn fold_for_stdout(text: &str) -> String {
 }
 
 pub(crate) fn fold_for(stream: impl AsFd, text: &str) -> String {
-    match rustix::termios::tcgetwinsize(stream) {
-        Ok(size) if size.ws_col > 0 => fold(text, size.ws_col.into()),
-        _ => text.to_owned(),
-    }
+    terminal_width(stream).map_or_else(|| text.to_owned(), |width| fold(text, width.into()))
+}
+
+/// The number of columns, if the stream is a terminal.
+pub(crate) fn terminal_width(stream: impl AsFd) -> Option<u16> {
+    let columns = rustix::termios::tcgetwinsize(stream).ok()?.ws_col;
+    Some(if columns == 0 { DEFAULT_WIDTH } else { columns })
 }
 
 /// Folds each line that is wider than `width`.

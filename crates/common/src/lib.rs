@@ -32,3 +32,6 @@ pub mod text;
 pub mod threads;
 pub mod tls;
 pub mod utc;
+
+/// The header `User-Agent` of our HTTP requests. Web application firewalls refuse requests without one.
+pub const USER_AGENT: &str = concat!("quartermaster/", env!("CARGO_PKG_VERSION"));

@@ -1,8 +1,8 @@
-//! Reports to systemd with the protocol of sd_notify(3): ready, reloading, stopping, status and watchdog
-//! keep-alives. The daemon and the mesh's services use it. Without `NOTIFY_SOCKET`, nothing is sent.
+//! Reports to systemd with the protocol of sd_notify(3): a slow start, ready, reloading, stopping, status and
+//! watchdog keep-alives. The daemon and the mesh's services use it. Without `NOTIFY_SOCKET`, nothing is sent.
 
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
@@ -12,9 +12,51 @@ use crate::supervise::Heartbeat;
 const STATUS_EVERY: Duration = Duration::from_secs(5);
 /// Checks of the heartbeat per watchdog period.
 const CHECKS_PER_WATCHDOG_PERIOD: u32 = 4;
+/// Each request for more time moves the start's deadline this far into the future, in microseconds.
+const START_EXTENSION_USEC: u32 = 60_000_000;
+/// The start is not extended for longer, so that one that hangs on a dead disk still fails.
+const MAX_SLOW_START: Duration = Duration::from_mins(30);
 
 pub(crate) fn has_service_manager() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// Runs a part of the start that may take longer than `TimeoutStartSec`, and asks for more time meanwhile.
+/// `systemctl status` shows `status`.
+pub fn extend_start_while<T>(status: &str, work: impl FnOnce() -> T) -> T {
+    if !has_service_manager() {
+        return work();
+    }
+
+    let extend =
+        || send(&[NotifyState::ExtendTimeoutUsec(START_EXTENSION_USEC), NotifyState::Status(status)]);
+    repeat_while(STATUS_EVERY, MAX_SLOW_START, extend, work)
+}
+
+/// Calls `action` before `work`, and then regularly until `work` ends or `limit` has passed.
+fn repeat_while<T>(
+    every: Duration,
+    limit: Duration,
+    action: impl Fn() + Send,
+    work: impl FnOnce() -> T,
+) -> T {
+    let began = Instant::now();
+    action();
+
+    std::thread::scope(|scope| {
+        let (_end, ended) = mpsc::channel::<()>();
+        let repeat = move || {
+            while ended.recv_timeout(every) == Err(mpsc::RecvTimeoutError::Timeout) && began.elapsed() < limit
+            {
+                action();
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("notify".to_owned()).spawn_scoped(scope, repeat)
+        {
+            tracing::warn!(component = "notify", %error, "Could not start the thread that extends the start timeout");
+        }
+        work()
+    })
 }
 
 pub fn ready() {
@@ -90,5 +132,29 @@ impl StatusReporter {
             }
         })?;
         Ok(Some(Self { _end: end }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn action_repeats_until_the_work_ends() {
+        let (called, calls) = mpsc::channel();
+        let wait_for_three = || (0..3).all(|_| calls.recv_timeout(Duration::from_mins(1)).is_ok());
+
+        let every = Duration::from_millis(1);
+        assert!(repeat_while(every, Duration::MAX, move || called.send(()).unwrap(), wait_for_three));
+    }
+
+    #[test]
+    fn action_ends_at_the_limit() {
+        let (called, calls) = mpsc::channel();
+        // The calls end when the action is dropped.
+        let count_calls = || calls.iter().take(2).count();
+
+        let every = Duration::from_millis(1);
+        assert_eq!(repeat_while(every, Duration::ZERO, move || called.send(()).unwrap(), count_calls), 1);
     }
 }

@@ -37,8 +37,12 @@ impl HttpClient {
         // Fails if another part of the process has already installed a provider.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         // A redirect would send the token to another server, and a proxy would learn the names of secrets.
-        let mut builder =
-            Client::builder().redirect(Policy::none()).referer(false).no_proxy().timeout(limits.timeout);
+        let mut builder = Client::builder()
+            .user_agent(quartermaster_common::USER_AGENT)
+            .redirect(Policy::none())
+            .referer(false)
+            .no_proxy()
+            .timeout(limits.timeout);
         if let Some(path) = ca {
             let name = || path.display().to_string();
             let pem = read_any_text(path, SMALL_FILE)

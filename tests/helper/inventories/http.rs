@@ -42,6 +42,15 @@ fn netbox(request: &Request) -> String {
 }
 
 #[test]
+fn requests_have_a_user_agent() {
+    let site = InventoryFolder::new();
+    let inventory = Inventory::start(|request| ok(json!({"site": request.user_agent})));
+    site.rules(&inventory.lookup("format: row"), BY_SITE);
+
+    site.decides("web1", &format!("in quartermaster/{}", env!("CARGO_PKG_VERSION")));
+}
+
+#[test]
 fn netbox_recipe() {
     let site = InventoryFolder::new();
     let rules =

@@ -12,6 +12,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 pub struct Request {
     pub target: String,
     pub login: String,
+    pub user_agent: String,
 }
 
 pub struct Inventory {
@@ -84,9 +85,13 @@ fn serve(mut stream: impl Read + Write, answer: &impl Fn(&Request) -> String) {
     let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
     let Some(target) = head.first().and_then(|line| line.split(' ').nth(1)) else { return };
-    let login = head.iter().find_map(|line| line.strip_prefix("authorization: ")).unwrap_or_default();
+    let header = |name| head.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default().to_owned();
 
-    let response = answer(&Request { target: target.to_owned(), login: login.to_owned() });
+    let response = answer(&Request {
+        target: target.to_owned(),
+        login: header("authorization: "),
+        user_agent: header("user-agent: "),
+    });
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let response = format!("HTTP/1.0 {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).unwrap();

@@ -73,3 +73,23 @@ fn invalid_attributes_fail_early() {
     }
     assert!(fs::read_dir(site.path("root")).unwrap().next().is_none(), "it was not changed");
 }
+
+#[test]
+fn failed_command_is_repeated_as_often_as_tries_says() {
+    // The command works in its second run, or never.
+    for (tries, needed, code, runs) in [("", 2, 1, 1), ("tries: 3,", 2, 0, 2), ("tries: 2,", 9, 1, 2)] {
+        let (site, _) = site();
+        let file = site.path("runs");
+        let command = format!("echo >>{0}; [ $(wc -l <{0}) -ge {needed} ]", file.display());
+        let step = format!(
+            "{{name: dns, provider: run, action: run, {tries} attrs: {{command: [sh, -c, '{command}']}}}}"
+        );
+        site.write(
+            "steps.yaml",
+            &format!("providers: {{run: {{source: builtin/exec}}}}\nsteps: {{before: [{step}]}}"),
+        );
+
+        site.run(&["steps", "apply", "steps.yaml"]).ended(code);
+        assert_eq!(site.read("runs").lines().count(), runs, "{tries}");
+    }
+}

@@ -80,6 +80,8 @@ fn is_ping(message: &str) -> bool {
 #[actix::test]
 async fn the_service_manager_hears_of_readiness_work_and_the_end() {
     let mut managed = Managed::start(&[]);
+    managed.hears("it asks for a minute", |message| message == "EXTEND_TIMEOUT_USEC=60000000").await;
+    managed.hears("why", |message| message == "STATUS=loading the journal").await;
     managed.hears("it is ready", |message| message == "READY=1").await;
     let status =
         managed.hears("what it does", |m| m.starts_with("STATUS=") && m.contains("; connected;")).await;

@@ -14,7 +14,9 @@ use rustix::thread::{
     set_thread_res_gid, set_thread_res_uid,
 };
 
+use super::Launch;
 use super::directory::{AccountDirectory, LookupError};
+use super::session::detached_command;
 
 /// A user account with all its groups.
 #[derive(Debug, Clone)]
@@ -114,13 +116,13 @@ fn group_id(name: &str) -> Result<Gid, AccountError> {
 /// The program that switches the user. Its error messages start with this name.
 pub const SETPRIV: &str = "setpriv";
 
-/// Builds the command that runs `program` as `USER` or `USER:GROUP` with that user's groups and without
+/// Builds the command that runs the program as `USER` or `USER:GROUP` with that user's groups and without
 /// capabilities.
-pub(crate) fn command_as(user: &str, program: &OsStr) -> Command {
+pub(crate) fn command_as(user: &str, launch: &Launch) -> Command {
     let (user, group) = user.split_once(':').unwrap_or((user, user));
-    let mut command = Command::new(SETPRIV);
+    let mut command = detached_command(OsStr::new(SETPRIV), launch);
     command.args(["--reuid", user, "--regid", group, "--init-groups"]);
-    command.args(["--inh-caps=-all", "--ambient-caps=-all", "--"]).arg(program);
+    command.args(["--inh-caps=-all", "--ambient-caps=-all", "--"]).arg(&launch.program);
     command
 }
 

@@ -4,22 +4,19 @@
 //! on. So waiting for the exit doesn't reap the process, and the rest of the group is killed before it is
 //! reaped.
 
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_open, waitid,
-};
+use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, waitid};
 use tokio::net::unix::pipe;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep};
 
 use super::account::{SETPRIV, command_as, spawn_with_setid_capabilities};
 use super::orphans::{ChildRegistration, RunMark};
+use super::session::{detached_command, signal_group};
 use super::{Launch, find_program, missing_interpreter};
 
 /// The environment variable that identifies a run. All processes of the run inherit it, so that those that
@@ -71,8 +68,8 @@ impl GroupLeader {
 
     fn start_once(launch: &Launch, mark: &RunMark) -> io::Result<(Self, Pipes)> {
         let mut command = match &launch.user {
-            Some(user) => command_as(user, &launch.program),
-            None => Command::new(&launch.program),
+            Some(user) => command_as(user, launch),
+            None => detached_command(&launch.program, launch),
         };
         if let Some(directory) = &launch.directory {
             command.current_dir(directory);
@@ -83,7 +80,6 @@ impl GroupLeader {
             .env_clear()
             .envs(launch.environment.iter().map(|(name, value)| (name, value)))
             .env(MARK_VARIABLE, mark.text())
-            .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
@@ -150,8 +146,7 @@ impl GroupLeader {
     /// Sends `signal` to the process group.
     pub fn signal(&self, signal: Signal) {
         if self.child.is_some() {
-            // The only expected error is that the group is empty.
-            let _ = kill_process_group(self.pid, signal);
+            signal_group(self.pid, signal);
         }
     }
 
@@ -207,8 +202,7 @@ fn explain_not_found(launch: &Launch, error: io::Error) -> io::Error {
         return io::Error::new(error.kind(), why);
     }
 
-    let path = launch.environment.iter().find(|(name, _)| name == "PATH");
-    let path = path.map_or(OsStr::new(""), |(_, value)| value.as_os_str());
+    let path = launch.search_path().unwrap_or_default();
     let why =
         find_program(Path::new(&launch.program), path).and_then(|file| missing_interpreter(&file, path));
     why.map_or(error, |why| io::Error::new(io::ErrorKind::NotFound, why))

@@ -1,5 +1,6 @@
-//! Starts child processes, such as helpers and providers. Each runs in its own process group, and is stopped
-//! together with everything it started. Environment variables with our credentials are withheld from it.
+//! Starts child processes, such as helpers and providers. Each runs in its own process group without a terminal,
+//! and is stopped together with everything it started. Environment variables with our credentials are withheld
+//! from it.
 //!
 //! [`GroupLeader`] is a process that leads such a group. [`execute()`] runs a process that reads its input,
 //! responds and exits. [`Orphans`] handles processes that leave their group.
@@ -9,6 +10,7 @@ pub(crate) mod directory;
 mod execute;
 mod leader;
 mod orphans;
+mod session;
 
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,13 @@ pub struct Launch {
     pub directory: Option<PathBuf>,
     /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
     pub user: Option<String>,
+}
+
+impl Launch {
+    /// The child's `PATH`.
+    fn search_path(&self) -> Option<&OsStr> {
+        self.environment.iter().find(|(name, _)| name == "PATH").map(|(_, value)| value.as_os_str())
+    }
 }
 
 impl fmt::Debug for Launch {

@@ -15,10 +15,11 @@ use std::{fs, io};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, set_child_subreaper, waitid,
 };
 
 use super::leader::MARK_VARIABLE;
+use super::session::signal_group;
 use crate::process_stat::ProcessStat;
 
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,7 +131,7 @@ impl Orphans {
     /// for their owners.
     pub fn kill_all(&self) {
         for pid in self.registry.lock().registered_pids.iter().copied().filter_map(Pid::from_raw) {
-            let _ = kill_process_group(pid, Signal::KILL);
+            signal_group(pid, Signal::KILL);
         }
     }
 
@@ -314,7 +315,7 @@ fn choose_action(
     active_runs: &BTreeSet<u64>,
     now: Instant,
 ) -> OrphanAction {
-    // Nothing in this process starts children in another session or in the group of a third process, so this
+    // Only registered children are started in another session, and none in the group of a third process, so this
     // one was adopted.
     let adopted = child.run.is_some()
         || stat.session != own.session

@@ -86,11 +86,11 @@ pub fn table(columns: &[&str]) -> Table {
         column.set_padding((0, 2));
     }
 
-    // Turning the styles off also stops the library from asking for the width, so that is set first.
-    if !allows_color(|name| std::env::var(name).ok())
-        && let Some(width) = table.width()
-    {
-        table.set_width(width).force_no_tty();
+    if let Some(width) = crate::fold::terminal_width(std::io::stdout()) {
+        table.set_width(width);
+    }
+    if !allows_color(|name| std::env::var(name).ok()) {
+        table.force_no_tty();
     }
     table
 }

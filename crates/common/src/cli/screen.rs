@@ -1,11 +1,10 @@
 //! The screen of `status` and `watch` on a terminal: is it all right, what is wrong, and what to do.
 
 use std::fmt::Write as _;
-use std::io::IsTerminal as _;
 
 use super::columns::{width_of, wrap};
 use super::out::allows_color;
-use crate::fold::{fold, fold_at, visible_width};
+use crate::fold::{fold, fold_at, terminal_width, visible_width};
 use crate::telemetry::plain_text;
 
 /// Moves the cursor to the upper left corner and clears everything below it.
@@ -30,10 +29,8 @@ pub struct Terminal {
 
 impl Terminal {
     pub fn of_stdout() -> Option<Self> {
-        let stdout = std::io::stdout();
-        let columns = rustix::termios::tcgetwinsize(&stdout).map_or(0, |size| size.ws_col);
-        let width = if columns == 0 { 100 } else { columns.into() };
-        stdout.is_terminal().then(|| Self { width, has_color: allows_color(|name| std::env::var(name).ok()) })
+        let width = terminal_width(std::io::stdout())?.into();
+        Some(Self { width, has_color: allows_color(|name| std::env::var(name).ok()) })
     }
 
     /// The height of the terminal on standard output, if it has one.

@@ -8,7 +8,8 @@ use quartermaster_common::config::fault::Faults;
 use quartermaster_common::{choices, section};
 use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value, is_name};
 
-use crate::provider::settings::ProviderSettings;
+use crate::builtin::Builtin;
+use crate::provider::settings::{ProviderSettings, ProviderSource};
 use crate::steps::{StepRetry, StepSpec, StepTemplate};
 
 /// Maximum number of steps in total.
@@ -47,7 +48,8 @@ section! {
         /// the change.
         undo: UndoRequest = UndoRequest::Auto;
         /// Maximum number of attempts. A provider call is retried only if it is known to have had no effect: the
-        /// provider was down, or returned `unavailable` or `rate_limited`.
+        /// provider was down, or returned `unavailable` or `rate_limited`. For `builtin/exec`, a value above 1
+        /// declares that the command has no effect if it fails, so any exit status other than 0 is retried.
         tries: u32 = 1, in 1..=100;
         /// What to do if the step fails. `fail`: the provisioning attempt fails, see
         /// docs/providers/steps.md#failures. `ignore`: log the failure and continue.
@@ -59,6 +61,8 @@ section! {
     and {
         /// The path of its key in the file, for messages.
         path: String = String::new();
+        /// Whether its provider is `builtin/exec`.
+        runs_command: bool = false;
     }
 }
 
@@ -82,6 +86,8 @@ impl StepsConfig {
         for (list, steps) in [("before", &mut self.before), ("after", &mut self.after)] {
             for (index, step) in steps.iter_mut().enumerate() {
                 step.path = format!("steps.{list}[{index}]");
+                let source = providers.get(&step.provider).map(|provider| &provider.source);
+                step.runs_command = source == Some(&ProviderSource::Builtin(Builtin::Exec));
                 step.check(&names, providers, faults);
                 names.push(step.name.clone());
             }
@@ -167,7 +173,11 @@ impl StepConfig {
             timeout: Some(self.timeout).filter(|limit| !limit.is_zero()),
             undo: self.undo,
             tries: self.tries,
-            retry: StepRetry::DEFAULT,
+            retry: if self.runs_command && self.tries > 1 {
+                StepRetry::of_failed_commands()
+            } else {
+                StepRetry::DEFAULT
+            },
             ignore_failure: self.on_failure == OnFailure::Ignore,
         })
     }

@@ -179,6 +179,7 @@ impl Fetcher {
         let http_client = || {
             let redirects = redirect::Policy::limited(MAX_REDIRECTS);
             Client::builder()
+                .user_agent(quartermaster_common::USER_AGENT)
                 .https_only(true)
                 .redirect(redirects)
                 .referer(false)
