@@ -59,7 +59,7 @@ impl RunState {
 
     /// Whether an operator has paused the instance, or another instance is the leader.
     ///
-    /// Then no discovery may start, and no attempt except for a server that is being reprovisioned. The automatic
+    /// Then no attempt may start, except for a server that is being reprovisioned. The automatic
     /// pause, which begins when too many configured servers don't come into service, doesn't count: it only keeps
     /// new machines from being configured.
     pub fn is_paused(&self) -> bool {
@@ -108,7 +108,13 @@ impl RunState {
         self.is_responsible() && !self.draining
     }
 
-    /// Whether new hosts may be accepted.
+    /// Whether servers in provisioning mode are discovered and queued. That changes no server, so it continues during
+    /// a pause, and shows operators which servers are waiting.
+    pub(crate) fn lists_servers(&self) -> bool {
+        self.is_responsible() && !self.draining
+    }
+
+    /// Whether attempts may start for new servers.
     pub fn admits(&self) -> bool {
         !self.is_paused() && !self.draining
     }

@@ -13,6 +13,7 @@ use quartermaster_actors::admission::{
 };
 use quartermaster_actors::model::FailureReason;
 use quartermaster_common::duration::parse_duration;
+use quartermaster_common::text::counted;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::attestation::{INVITATION_FACT, InvitationDigest, MachineKey};
 use serde::{Deserialize, Serialize};
@@ -302,14 +303,15 @@ async fn uninvite(
         _ => return bad_input("/id", "specify either `id` or `all`"),
     };
 
-    let mut has_changed = false;
+    let mut canceled = 0;
     for id in ids {
         let Some(was_valid) = admissions.uninvite(&id).await? else {
             return bad_input("/id", "no invitation has this ID: list them with `quartermaster invitations`");
         };
-        has_changed |= was_valid;
+        canceled += usize::from(was_valid);
     }
-    Ok(wait_until_saved(admissions, has_changed).await)
+    let text = format!("{} canceled", counted(canceled, "invitation", "invitations"));
+    Ok(wait_until_saved(admissions, canceled > 0).await.saying(text))
 }
 
 async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
@@ -340,7 +342,13 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     order.is_in_use = api.tracker.store.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
     api.tracker.store.snapshots().discard_rollback_configuration(&name);
-    let mut effect = wait_until_saved(admissions, has_changed).await;
+    let text = match &key {
+        _ if only_labels => format!("{name} now has {}", counted(request.labels.len(), "label", "labels")),
+        Some(key) if has_changed => format!("{name} is now bound to the host key {key}"),
+        Some(key) => format!("{name} was already bound to the host key {key}"),
+        None => format!("the next machine that claims {name} within an hour is admitted"),
+    };
+    let mut effect = wait_until_saved(admissions, has_changed).await.saying(text);
     if only_labels {
         return Ok(effect);
     }

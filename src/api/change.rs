@@ -109,6 +109,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, ApiError>
 pub(super) struct ChangeEffect {
     /// False if there was nothing to do.
     pub changed: bool,
+    pub text: Option<String>,
     pub retried: Option<RetriedHosts>,
     pub reprovision: Option<ReprovisionReceipt>,
     pub forgotten: Option<usize>,
@@ -122,6 +123,11 @@ pub(super) struct ChangeEffect {
 }
 
 impl ChangeEffect {
+    /// Says what the operation did, or why it did nothing.
+    pub(super) fn saying(self, text: impl Into<String>) -> Self {
+        Self { text: Some(text.into()), ..self }
+    }
+
     /// Marks the change as one that a restart would lose, if `is_unsaved`.
     pub(super) fn unsaved_if(mut self, is_unsaved: bool) -> Self {
         if is_unsaved {
@@ -150,6 +156,9 @@ pub(crate) struct ChangeReport {
     /// Names of the changed hosts, separated by spaces. Missing if the request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// What the change did, or why it did nothing, for people to read. Missing if another field has the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effect: Option<String>,
     /// Result of retrying all hosts that fail with one cause. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retried: Option<RetriedHosts>,
@@ -317,6 +326,7 @@ impl ApiContext {
     fn change_report(&self, operation: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
         let ChangeEffect {
             changed,
+            text,
             retried,
             reprovision,
             forgotten,
@@ -332,6 +342,7 @@ impl ApiContext {
             instance: self.instance.clone(),
             operation: operation.to_owned(),
             host,
+            effect: text,
             retried,
             reprovision,
             forgotten,

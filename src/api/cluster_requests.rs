@@ -249,6 +249,9 @@ fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport 
 
     // Instances that share their records forget the same servers.
     report.forgotten = report.forgotten.max(other.forgotten);
+    if other.changed && !report.changed {
+        report.effect = other.effect;
+    }
     report.changed |= other.changed;
     if other.unsaved && !report.unsaved {
         report.unsaved = true;

@@ -145,7 +145,17 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
     if outcome == ForgetOutcome::Unknown && !is_freed {
         return Err(ApiError::UnknownHost { name });
     }
-    Ok(ChangeEffect::from(true).unsaved_if(api.would_lose_records().await))
+
+    let text = if api.tracker.store.state(&host).is_some() {
+        format!(
+            "the machine in provisioning mode was forgotten; the record of the running server {name} stays"
+        )
+    } else if is_freed {
+        format!("1 server forgotten: {name}; another machine can now use its name")
+    } else {
+        format!("1 server forgotten: {name}")
+    };
+    Ok(ChangeEffect::from(true).saying(text).unsaved_if(api.would_lose_records().await))
 }
 
 /// The names of this server that forgetting it frees.

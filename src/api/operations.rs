@@ -467,15 +467,20 @@ pub(super) fn identity(name: &str) -> Result<Identity, ApiError> {
     Identity::parse(name).or_else(|error| bad_input("/name", error.to_string()))
 }
 
-async fn drain(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, ApiError> {
+async fn drain(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<ChangeEffect, ApiError> {
     let was_draining = api.control.state().draining;
     api.control.drain();
     // Canceling this token starts the shutdown.
     api.drain.cancel();
-    Ok(!was_draining)
+
+    let text = match api.scheduler.snapshot().counts.provisioning + api.tracker.reprovisioned() {
+        0 => "the instance exits now, because no server is in progress".to_owned(),
+        count => format!("the instance exits once it has finished {} in progress", super::servers(count)),
+    };
+    Ok(ChangeEffect::from(!was_draining).saying(text))
 }
 
-async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, ApiError> {
+async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<ChangeEffect, ApiError> {
     let state = api.control.state();
     // On standby, during a drain or after an operator's pause, the discovered servers would not be provisioned.
     if !state.admits() {
@@ -483,7 +488,8 @@ async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, 
     }
 
     (api.start_discovery)()?;
-    Ok(true)
+    Ok(ChangeEffect::from(true)
+        .saying("discovery started; `quartermaster hosts` lists the servers that answer"))
 }
 
 async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
@@ -516,8 +522,8 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
 async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiError> {
     let scheduler = &api.scheduler;
     let host = identity(&name)?;
-    let is_in_service =
-        api.scheduler.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+    let state = api.scheduler.host(host.clone()).await?.map(|view| view.state);
+    let is_in_service = state == Some(HostState::Serving);
 
     // A server in service that the scheduler still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
@@ -533,5 +539,11 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
              To provision it again, run `quartermaster reprovision {name} --reason REASON`"
         )
     });
-    Ok(ChangeEffect { warning, ..is_retried.into() })
+    let text = match state {
+        _ if !is_retried => format!("{name} was not retried"),
+        Some(HostState::Waiting) => format!("{name} is already queued for an attempt"),
+        Some(HostState::Provisioning) => format!("{name} is already being provisioned"),
+        _ => format!("{name} is queued for a new attempt"),
+    };
+    Ok(ChangeEffect { warning, ..is_retried.into() }.saying(text))
 }

@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use quartermaster_actors::servers::Resumed;
+use quartermaster_common::text::counted;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -38,7 +40,7 @@ impl PauseRequest {
     }
 }
 
-/// Pauses the instance, so that it starts no new attempts, helpers or discoveries.
+/// Pauses the instance, so that it starts no new attempts or helpers. It still lists the servers that wait.
 ///
 /// Attempts in progress end, but not between `configure` and the restart. Pausing a paused instance replaces the
 /// name and the reason.
@@ -68,7 +70,18 @@ pub(super) async fn pause(
         is_shared = false;
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
     }
-    Ok(ChangeEffect { warning, ..changed.into() }.unsaved_if(!is_shared && api.is_journal_failing().await))
+
+    let text = match api.scheduler.snapshot().counts.provisioning {
+        _ if !changed => "already paused for this reason".to_owned(),
+        0 => "provisioning and renewal paused, with no attempt in progress".to_owned(),
+        attempts => format!(
+            "provisioning and renewal paused; {} at the next safe point",
+            counted(attempts, "attempt in progress stops", "attempts in progress stop")
+        ),
+    };
+    Ok(ChangeEffect { warning, ..changed.into() }
+        .saying(text)
+        .unsaved_if(!is_shared && api.is_journal_failing().await))
 }
 
 /// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout, and restarts a stopped
@@ -80,13 +93,50 @@ pub(super) async fn resume(
 ) -> Result<ChangeEffect, ApiError> {
     request.refuse_if_late(&api, &reason.who)?;
 
-    let (changed, stored) = api.tracker.resume(reason.is_for_all, request.sent_ms).await;
+    let waiting = api.scheduler.snapshot().counts.waiting;
+    let (resumed, stored) = api.tracker.resume(reason.is_for_all, request.sent_ms).await;
+    let changed = resumed.has_changed;
     let is_shared = reason.is_for_all && api.tracker.store.is_shared() && stored.is_ok();
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });
     Ok(ChangeEffect { warning, ..changed.into() }
+        .saying(describe_resume(resumed, waiting))
         .unsaved_if(changed && !is_shared && api.is_journal_failing().await))
+}
+
+/// What `resume` has ended, and what continues or stays stopped. `waiting` servers were queued before it.
+fn describe_resume(resumed: Resumed, waiting: usize) -> String {
+    let Resumed { has_changed, ended_pause, cleared_failures, allowed_shutdowns, is_stopped, requests } =
+        resumed;
+    if !has_changed {
+        return "nothing to resume: provisioning is not paused, and renewal is not stopped".to_owned();
+    }
+
+    let count = |count: usize, one: &str, many: &str| (count > 0).then(|| counted(count, one, many));
+    let ended = [
+        ended_pause.then(|| "pause ended".to_owned()),
+        count(
+            cleared_failures,
+            "failed server no longer counts toward the failure limit",
+            "failed servers no longer count toward the failure limit",
+        ),
+        count(allowed_shutdowns, "withheld shutdown allowed", "withheld shutdowns allowed"),
+    ];
+    let mut parts: Vec<_> = ended.into_iter().flatten().collect();
+    if parts.is_empty() {
+        parts.push("delays after earlier failures cleared".to_owned());
+    }
+
+    if ended_pause {
+        parts.extend(count(waiting, "server was waiting", "servers were waiting"));
+    }
+    if is_stopped {
+        parts.push("renewal is still stopped by the failure limit: see `quartermaster status`".to_owned());
+    } else {
+        parts.extend(count(requests, "reprovision request is queued", "reprovision requests are queued"));
+    }
+    parts.join("; ")
 }
 
 pub(super) async fn flip(

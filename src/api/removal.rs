@@ -152,7 +152,8 @@ async fn remove(
     // The request is about a machine without a bound key. If the name has been bound since, that machine stays.
     let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
     if is_for_unbound && admissions.binding(&identity(&request.name)?).key.is_some() {
-        return Ok(false.into());
+        return Ok(ChangeEffect::default()
+            .saying("nothing was removed, because the name is now bound to a host key"));
     }
 
     let targets = select(&api, admissions, &request, key).await?;
@@ -213,7 +214,13 @@ async fn remove_all(
     }
 
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-    Ok(ChangeEffect { removed: Some(names), warning, ..effect })
+    let done = if order.revokes { "removed and revoked" } else { "removed" };
+    let text = match (names.hosts, names.names.first()) {
+        (0, _) => format!("0 servers {done}: all that match were {done} before"),
+        (1, Some(name)) => format!("1 server {done}: {name}"),
+        (count, _) => format!("{count} servers {done}"),
+    };
+    Ok(ChangeEffect { removed: Some(names), warning, ..effect }.saying(text))
 }
 
 /// The names that match the request, and the other names of the same machines.

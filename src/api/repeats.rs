@@ -39,10 +39,12 @@ impl HostReport {
     /// The fix for the renewal condition with the worst status. `None` if all conditions are true, or if the
     /// preflight check has failed and therefore has its own fix.
     pub(crate) fn fix_for_conditions(&self) -> Option<String> {
-        let weakest = self.conditions.iter().min_by_key(|condition| condition.status)?;
+        let weakest =
+            self.conditions.iter().min_by_key(|condition| (condition.status, condition.fix.is_empty()))?;
         match (self.preflight.as_ref()?.reason, weakest.status) {
             (Some(reason), _) if reason.is_failure() => None,
-            (_, ConditionStatus::True) => None,
+            // The conditions are met, or a new server waits for its first checks.
+            _ if weakest.fix.is_empty() => None,
             // Without the server's facts or its configuration, the other conditions can't be known either.
             (Some(reason), ConditionStatus::Unknown) => Some(reason.fix(&self.host)),
             _ => Some(weakest.fix.clone()),

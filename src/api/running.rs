@@ -11,6 +11,7 @@ use std::sync::Arc;
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::renewal::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
 use quartermaster_actors::servers::SharedStoreError;
+use quartermaster_common::text::counted;
 use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -53,7 +54,7 @@ pub(super) struct ReprovisionRequest {
     /// All servers whose token or certificate expires within this time, such as `7d`.
     #[schema(max_length = 40)]
     expires_within: Option<String>,
-    /// All running servers whose expiry date or provisioning.jwt is unknown, such as those of another provisioner.
+    /// All running servers whose expiry date or provisioning.jwt is unknown, for example after a migration or a restore.
     expiry_unknown: bool,
     /// Reprovision servers even if their preflight check fails, for example because their stored facts are stale.
     force: bool,
@@ -90,12 +91,7 @@ pub(super) async fn reprovision(
 
     let tracker = &api.tracker;
     if cancel {
-        let changed = if dry_run { false } else { tracker.store.cancel_requests() };
-        let stored = tracker.renewal.store_requests().await;
-        let warning = stored.as_ref().err().map(failover_warning);
-        return Ok(
-            ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
-        );
+        return Ok(cancel_requests(&api, dry_run).await);
     }
 
     // Every instance rejects an invalid request, even if another instance would carry it out.
@@ -113,7 +109,9 @@ pub(super) async fn reprovision(
     let prepare_for_reprovision_requests =
         tracker.renewal.prepare_for_reprovision_requests().await.map_err(ApiError::not_now)?;
     if !prepare_for_reprovision_requests {
-        return Ok(false.into());
+        return Ok(
+            ChangeEffect::default().saying("the request is left to the instance that reprovisions servers")
+        );
     }
 
     // Servers that we have not provisioned are only known after a fleet scan.
@@ -143,6 +141,27 @@ pub(super) async fn reprovision(
     Ok(effect.unsaved_if(changed && api.would_lose_records().await))
 }
 
+async fn cancel_requests(api: &ApiContext, dry_run: bool) -> ChangeEffect {
+    let tracker = &api.tracker;
+    let requests = |count: usize| counted(count, "request", "requests");
+    if dry_run {
+        return ChangeEffect::default()
+            .saying(format!("would cancel {}", requests(tracker.view().requested)));
+    }
+
+    let canceled = tracker.store.cancel_requests();
+    let mut text = format!("{} canceled", requests(canceled));
+    let in_progress = tracker.reprovisioned();
+    if in_progress > 0 {
+        let servers = counted(in_progress, "server is", "servers are");
+        text = format!("{text}; {servers} already being reprovisioned, which cannot be canceled");
+    }
+
+    let warning = tracker.renewal.store_requests().await.as_ref().err().map(failover_warning);
+    let effect = ChangeEffect { warning, ..(canceled > 0).into() }.saying(text);
+    effect.unsaved_if(canceled > 0 && api.would_lose_records().await)
+}
+
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
 /// they are not reprovisioned, but neither are they known to be up to date.
 fn leave_out_uncompared(api: &ApiContext, receipt: &mut ReprovisionReceipt) {
@@ -157,6 +176,7 @@ fn leave_out_uncompared(api: &ApiContext, receipt: &mut ReprovisionReceipt) {
             reason: format!("{why}, so the configuration could not be compared; see `quartermaster diff`"),
             hosts: hosts.len(),
             examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
+            is_queued: false,
         });
     }
 }
@@ -302,7 +322,12 @@ pub(super) async fn reject(
     }
 
     spawn(clear_duplicate(api, host));
-    Ok(rejected.into())
+    let text = if rejected {
+        format!("the duplicate of {name} was told to shut down; the original server keeps running")
+    } else {
+        format!("nothing was shut down, because no duplicate of {name} answers in provisioning mode")
+    };
+    Ok(ChangeEffect::from(rejected).saying(text))
 }
 
 /// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one

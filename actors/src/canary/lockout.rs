@@ -34,14 +34,16 @@ named_enum! {
 }
 
 impl RescueCause {
-    /// The message for operators.
+    /// The message for operators. It says what was observed, because the server may have no rescue script.
     pub(crate) const fn note(self) -> &'static str {
         match self {
             Self::Configuration => {
-                "the rescue script recovered the server from a configuration that kept it out \
-                of service"
+                "the server went missing after its last configuration, and entered provisioning mode without a \
+                 reprovision request"
             }
-            Self::Expired => "the rescue script recovered the server after its credentials had expired",
+            Self::Expired => {
+                "the server's credentials had expired, and it entered provisioning mode without a reprovision request"
+            }
         }
     }
 }

@@ -30,8 +30,8 @@ const WITHHELD_FOR: Duration = Duration::from_hours(24);
 /// The planned configuration is not sent.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this configuration has locked the server out twice, and the rescue script had to recover it. Correct the \
-     rules or the helper or, if the cause was elsewhere, run `quartermaster resume --reason REASON`"
+    "the server went missing twice with this configuration, so it is not sent again. Correct the rules or the \
+     helper or, to send it anyway, run `quartermaster resume --reason REASON`"
 )]
 pub(crate) struct ConfigurationWithheld;
 

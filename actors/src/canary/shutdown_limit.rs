@@ -223,19 +223,19 @@ impl ServerTracker {
         self.shutdown_limit.lock().withheld.keys().filter(|host| is_waiting(host)).count()
     }
 
-    /// Returns whether any shutdown was withheld, and whether the other instances can know that it is allowed.
-    pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), BucketError>) {
+    /// Returns how many shutdowns were withheld, and whether the other instances can know that they are allowed.
+    pub(crate) async fn allow_withheld_shutdowns(&self) -> (usize, Result<(), BucketError>) {
         let now_ms = self.store.now_ms().0;
         let hosts = self.shutdown_limit.lock().allow_withheld(now_ms);
         if hosts.is_empty() {
-            return (false, Ok(()));
+            return (0, Ok(()));
         }
 
         let allow = |shared: &mut SharedShutdowns| {
             shared.allow(&hosts, now_ms);
             true
         };
-        (true, self.update_shared_shutdowns(allow).await)
+        (hosts.len(), self.update_shared_shutdowns(allow).await)
     }
 }
 

@@ -137,8 +137,8 @@ impl Discoverer {
 
     /// Passes an input to the plan, and does what the plan decides.
     fn apply_input(&mut self, input: DiscoveryInput, ctx: &mut Context<Self>) {
-        let paused = !self.settings.run_state.borrow().admits();
-        match self.plan.handle(input, paused, Instant::now().into_std()) {
+        let is_paused = !self.settings.run_state.borrow().lists_servers();
+        match self.plan.handle(input, is_paused, Instant::now().into_std()) {
             Effect::Start(cause) => self.start_discovery(cause, ctx),
             Effect::ReportPaused => self.settings.recorder.discovery_skipped(),
             Effect::Nothing => {}

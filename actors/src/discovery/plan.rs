@@ -32,7 +32,7 @@ pub(super) enum DiscoveryInput {
 pub(super) enum Effect {
     /// Start a discovery, for this reason.
     Start(&'static str),
-    /// Report that a discovery was skipped because the instance is paused.
+    /// Report that a discovery was skipped because the instance is on standby or draining.
     ReportPaused,
     /// Do nothing until [`DiscoveryPlan::due`].
     Nothing,

@@ -35,8 +35,8 @@ pub use pause::PausedBy;
 pub(crate) use peer_deadlines::PeerDeadlines;
 pub(crate) use preflight::PartChange;
 pub use preflight::{
-    PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast, detail_for,
-    policy_warnings, unmet_conditions_of,
+    PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RecordedAttention, RenewalForecast,
+    detail_for, policy_warnings, unmet_conditions_of,
 };
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
@@ -47,7 +47,7 @@ pub use steps::Step;
 pub(crate) use steps::{
     CALLS, CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, RemoteAction, SHUTDOWN, UPDATE,
 };
-pub use tracker::{CredentialView, OwnCredential, TrackerView};
+pub use tracker::{CredentialView, OwnCredential, TrackerView, UnknownExpiry};
 pub(crate) use tracker::{
     CredentialsView, EXPIRY_DAYS, RENEW_CREDENTIALS_FIX, RenewalResult, VAULT_CA, VAULT_TOKEN, expiry_fix,
 };

@@ -10,11 +10,13 @@
 //! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -330,7 +332,7 @@ impl PreflightReason {
                  see the error, run: quartermaster check"
             }
             Self::RolledBack => {
-                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
+                "correct the error of its last attempt, then run: quartermaster reprovision {host} --reason corrected"
             }
             Self::OtherToken => {
                 "revert `token`, or add the old value as `previous_token`; or replace the server's \
@@ -753,6 +755,23 @@ pub struct RenewalForecast {
     /// The serving hosts with a condition that is not true, unless a field above counts them for it.
     #[serde(default)]
     pub(crate) gaps: Option<Vec<ConditionGap>>,
+    /// Name of the first host that counts in `failed`. Null if there is none.
+    #[serde(default)]
+    pub failed_example: Option<String>,
+    /// The hosts that are out of service, or cannot be renewed in time.
+    #[serde(default)]
+    pub attention: RecordedAttention,
+}
+
+/// The hosts whose record shows that they need attention. Each counts once, however many problems it has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RecordedAttention {
+    /// Number of hosts.
+    pub hosts: usize,
+    /// Number of these that have stopped responding.
+    pub not_responding: usize,
+    #[serde(skip)]
+    pub(crate) names: Arc<BTreeSet<Identity>>,
 }
 
 /// The unmet renewal conditions in a renewal forecast. `None` if the instance is too old to report conditions.

@@ -6,6 +6,7 @@
 //!
 //! The file also has the fixes that are suggested when one of Quartermaster's own credentials expires.
 
+use quartermaster_common::text::counted;
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -53,6 +54,9 @@ pub struct CredentialsView {
     pub overdue: usize,
     /// Number of hosts whose credentials have expired, or that have not come back since they were configured or reprovisioned.
     pub stranded: usize,
+    /// Number of hosts in `stranded` that are only there because their credentials have expired.
+    #[serde(default)]
+    pub expired: usize,
     /// Number of hosts that expire within 1, 7 and 30 days.
     pub expiring: Vec<usize>,
     /// Number of hosts that expire in each of the next 53 weeks.
@@ -70,6 +74,41 @@ pub struct CredentialsView {
     /// The tokens and certificates with which the instance logs in.
     #[serde(default)]
     pub logins: Vec<OwnCredential>,
+}
+
+impl CredentialsView {
+    pub fn unknown_expiry(&self) -> Option<UnknownExpiry> {
+        let hosts = self.expiry_unknown;
+        let servers = counted(hosts, "running server", "running servers");
+        let text = format!("credential expiry is unknown for {servers}, so renewal may not happen in time");
+        (hosts > 0).then_some(UnknownExpiry { hosts, text })
+    }
+
+    pub fn unknown_jwt(&self) -> Option<UnknownExpiry> {
+        let hosts = self.token_unknown;
+        let servers_are = counted(hosts, "server is", "servers are");
+        let their = if hosts == 1 { "its" } else { "their" };
+        let text =
+            format!("{servers_are} not renewed, because this instance has not seen {their} provisioning.jwt");
+        (hosts > 0).then_some(UnknownExpiry { hosts, text })
+    }
+}
+
+/// Servers that must be reprovisioned once, so that we learn an expiry date. We can't tell why it is unknown: another
+/// provisioner may have configured them, or their records may have been lost.
+pub struct UnknownExpiry {
+    pub hosts: usize,
+    /// What was observed.
+    pub text: String,
+}
+
+impl UnknownExpiry {
+    pub const FIX: &str = "quartermaster reprovision --expiry-unknown --reason REASON";
+
+    /// The entry among an instance's warnings.
+    pub fn warning(&self) -> String {
+        format!("{}: run `{}`", self.text, Self::FIX)
+    }
 }
 
 /// A token or certificate of the instance.

@@ -82,6 +82,10 @@ impl RenewalTally {
         self.failures.len()
     }
 
+    pub(crate) fn first_failed(&self) -> Option<&str> {
+        self.examples.first().map(String::as_str)
+    }
+
     /// The stop of renewal, if the failures reach this limit.
     pub(crate) fn stop_at(&self, limit: usize) -> Option<RenewalStop> {
         (self.failed() >= limit).then(|| RenewalStop {

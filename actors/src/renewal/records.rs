@@ -131,8 +131,8 @@ impl ServerStore {
         }
     }
 
-    /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
-    pub fn cancel_requests(&self) -> bool {
+    /// Cancels all reprovision requests of operators. Returns how many were still waiting to be sent.
+    pub fn cancel_requests(&self) -> usize {
         let is_responsible = self.is_responsible();
         let state = &mut *self.lock_mut();
 
@@ -150,8 +150,7 @@ impl ServerStore {
             }
         }
 
-        let dropped = self.drop_requests(state, |_, _| true);
-        dropped > 0
+        self.drop_requests(state, |_, _| true)
     }
 
     /// If the `lost` server was reprovisioned with an unknown provisioning.jwt, cancels the requests for all other

@@ -62,6 +62,9 @@ pub struct LeftOut {
     pub hosts: usize,
     /// Names of some of the hosts.
     pub examples: Vec<String>,
+    /// True if their request is stored, so that they are reprovisioned as soon as the reason is gone.
+    #[serde(default)]
+    pub is_queued: bool,
 }
 
 /// The options of `quartermaster reprovision`.
@@ -223,6 +226,7 @@ impl Renewal {
         let request =
             ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
+        let mut blocked = LeftOutGroups::default();
         let state = &mut *self.store.lock_mut();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
@@ -250,7 +254,7 @@ impl Renewal {
                 // The server is blocked for now, but its request is stored and waits.
                 RequestOutcome::Blocked(why) => {
                     response.held += 1;
-                    left_out.add(host, &why);
+                    blocked.add(host, &why);
                 }
                 RequestOutcome::InProgress => {
                     // The server is already being provisioned, so no request is stored. If it is `Configuring`, its
@@ -278,7 +282,8 @@ impl Renewal {
         }
 
         response.request = (!dry_run).then_some(request.at.0);
-        response.plan.left_out = left_out.into_list();
+        let blocked = blocked.into_list().into_iter().map(|group| LeftOut { is_queued: true, ..group });
+        response.plan.left_out = blocked.chain(left_out.into_list()).collect();
         response
     }
 

@@ -53,6 +53,9 @@ pub struct ListedHost {
     pub reason: Option<String>,
     /// Its group among `failures`. Null if it has none.
     pub cause: Option<String>,
+    /// True if it counts in `also_recorded`.
+    #[serde(default)]
+    pub is_also_recorded: bool,
     /// The instance with the lowest rank knows most.
     pub rank: u8,
 }
@@ -95,6 +98,9 @@ impl FleetOverview {
                     overview.replace_example(host, &kept);
                 }
                 overview.count_as_recorded(host);
+                if host.is_also_recorded && best.get(&host.name).is_some_and(|best| best.is_also_recorded) {
+                    overview.also_recorded = overview.also_recorded.saturating_sub(1);
+                }
             }
             overview.failures.retain(|group| group.hosts > 0);
             overview.problems.retain(|problem| problem.hosts > 0);

@@ -401,6 +401,7 @@ impl Actor for Scheduler {
         self.take_over_roster();
 
         ctx.run_later(self.settings.host_ping_every, Self::ping_attempts);
+        ctx.run_interval(self.settings.host_ping_every, Self::drop_vanished_while_paused);
         self.keep_recounting(ctx);
 
         // The servers that a standby has restored from its journal are only useful if it becomes the leader soon.

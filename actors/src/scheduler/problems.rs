@@ -4,7 +4,8 @@
 //! provider step, come from the stored records. Each group has one example server and a suggested fix. The example
 //! stays the same from one attempt to the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use quartermaster_kit::time::whole_ms;
@@ -12,6 +13,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::Identity;
 
 use super::listing::{HostListing, ListedHost, MAX_LISTED};
+use super::summary::ServerSummary;
 use super::view::rank;
 use super::{Advice, Problem, Roster, RosterEntry, Scheduler};
 use crate::model::reason::FailureReason;
@@ -25,11 +27,28 @@ impl Scheduler {
         problems
     }
 
+    /// The servers whose record shows that they need attention. They are only needed if `problems` may count them too.
+    pub(super) fn recorded_attention(&self, problems: &[Problem]) -> Arc<BTreeSet<Identity>> {
+        if problems.is_empty() { Arc::default() } else { self.tracker().forecaster.summary().attention.names }
+    }
+
+    /// How many of these servers [`Self::problems`] counts.
+    pub(super) fn count_with_problem(&self, roster: &Roster, hosts: &BTreeSet<Identity>) -> usize {
+        self.read_fleet(roster, |fleet| {
+            hosts.iter().filter(|host| self.has_problem(&fleet.server(host))).count()
+        })
+    }
+
+    fn has_problem(&self, host: &ServerSummary<'_>) -> bool {
+        let is_unconfirmed = host.reason_of_state() == Some(FailureReason::Unconfirmed);
+        host.problem().is_some() || (is_unconfirmed && self.recount.sees_restarts)
+    }
+
     /// Lists the servers that need attention, and those whose state differs from the shared records.
     ///
     /// Several instances of a cluster may count the same server. When their overviews are merged (`listing.rs`), these
     /// lists reveal the duplicates, and only the row with the lowest `rank`, from the best-informed instance, counts.
-    pub(super) fn listing(&self, roster: &Roster) -> HostListing {
+    pub(super) fn listing(&self, roster: &Roster, recorded_attention: &BTreeSet<Identity>) -> HostListing {
         let is_shared = self.tracker().store.is_shared();
         let mut needing_attention = Vec::new();
         let mut without_problem = Vec::new();
@@ -54,6 +73,7 @@ impl Scheduler {
                     recorded,
                     reason: reason.map(|reason| reason.name().to_owned()),
                     cause: host.entry.and_then(RosterEntry::failing).map(|failure| failure.cause.to_string()),
+                    is_also_recorded: self.has_problem(&host) && recorded_attention.contains(host.name),
                     rank: rank(host.state, has_failure, has_result),
                 });
             }

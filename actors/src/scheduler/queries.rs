@@ -152,10 +152,14 @@ impl Scheduler {
             }
             ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
                 Some(failure) if !failure.error.is_empty() => {
-                    return Some(format!("deferred by {decider}: {}", failure.error));
+                    return Some(format!("deferred: {}", failure.error));
                 }
+                // Our own deferrals, such as for an unreachable network, always have a message.
                 _ => return Some(format!("deferred by {decider}")),
             },
+            ServerState::Waiting { .. } if self.settings.attempts.run_state.borrow().is_paused() => {
+                "waiting, because provisioning is paused"
+            }
             _ => return None,
         };
         Some(note.to_owned())
@@ -246,14 +250,16 @@ impl Scheduler {
         let now = now();
         let problems = self.problems(now);
         let shutdowns = self.shutdown_overview();
+        let recorded = self.recorded_attention(&problems);
         let roster = self.roster();
 
         FleetOverview {
             problems,
+            also_recorded: self.count_with_problem(&roster, &recorded),
             shutdowns,
             is_approximate: false,
             // If other instances provision the same fleet, the merge needs names in order to count each server once.
-            listing: self.tracker().store.has_peers().then(|| self.listing(&roster)),
+            listing: self.tracker().store.has_peers().then(|| self.listing(&roster, &recorded)),
             has_rules: self.settings.attempts.helper.is_rules(),
             counts: self.recount.adjusted_by_roster(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {

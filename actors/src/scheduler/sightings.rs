@@ -74,7 +74,7 @@ impl Scheduler {
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
     fn handle_sighting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
         let recorder = &self.settings.attempts.recorder;
-        // A paused or stopping instance ignores new servers, but not those that we took out of service.
+        // A standby or a stopping instance ignores new servers, but not those that we took out of service.
         if self.note_arrival_if_responsible(host) {
             // An earlier attempt may have configured the server without finishing the provider steps after `configure`.
             // The next attempt completes those steps, so the server's startup must not discard them.
@@ -86,7 +86,7 @@ impl Scheduler {
                 return true;
             }
             self.roster().reprovision_requested(host, now);
-        } else if !self.settings.attempts.run_state.borrow().admits() {
+        } else if !self.settings.attempts.run_state.borrow().lists_servers() {
             return false;
         }
 
@@ -127,6 +127,14 @@ impl Scheduler {
             }
         }
         true
+    }
+
+    /// During a pause, no attempt finds out that a queued server is gone, so it would stay listed as waiting.
+    pub(super) fn drop_vanished_while_paused(&mut self, ctx: &mut Context<Self>) {
+        let is_paused = self.settings.attempts.run_state.borrow().is_paused();
+        if is_paused && self.roster().drop_vanished_from_queue(now()) {
+            self.roster_changed(ctx);
+        }
     }
 
     /// Handles a server whose record has become `serving`. Returns whether the roster has changed.

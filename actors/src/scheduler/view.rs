@@ -271,6 +271,9 @@ pub struct FleetOverview {
     /// Hosts that fail, are pending or were not seen after their restart, grouped by reason. The most frequent comes first.
     #[serde(default)]
     pub problems: Vec<Problem>,
+    /// Number of hosts in `problems` that `outlook.attention` counts too.
+    #[serde(default)]
+    pub also_recorded: usize,
     /// Hosts that were shut down within the last day.
     #[serde(default)]
     pub shutdowns: RecentShutdowns,
@@ -298,6 +301,7 @@ impl FleetOverview {
         let is_exact = self.shutdowns.join(other.shutdowns);
         self.is_approximate |= other.is_approximate || !is_exact;
         self.has_rules |= other.has_rules;
+        self.also_recorded = self.also_recorded.saturating_add(other.also_recorded);
         self.join_failures(other.failures);
         self.join_problems(other.problems);
     }

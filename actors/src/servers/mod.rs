@@ -57,6 +57,7 @@ pub(crate) mod wiring;
 pub(crate) use self::credential::ServerCredential;
 pub(crate) use self::failure::NOT_SEEN;
 pub(crate) use self::once::OnceSteps;
+pub use self::operations::Resumed;
 pub(crate) use self::record::PlannedProvisioning;
 pub use self::running::AuthorizationChecker;
 pub(crate) use self::running::FactReader;

@@ -16,6 +16,21 @@ use crate::servers::{ServerTracker, UnixMillis};
 use crate::snapshot::SealedSnapshot;
 use crate::snapshot::store::FactsUnreadable;
 
+/// What the command `resume` has done on this instance.
+#[derive(Debug, Clone, Copy)]
+pub struct Resumed {
+    pub has_changed: bool,
+    /// An operator's pause or the automatic one has ended.
+    pub ended_pause: bool,
+    /// Number of servers that no longer count toward the failure limit.
+    pub cleared_failures: usize,
+    pub allowed_shutdowns: usize,
+    /// The failure limit still stops renewal.
+    pub is_stopped: bool,
+    /// Number of reprovision requests that are queued.
+    pub requests: usize,
+}
+
 impl ServerTracker {
     /// The table of servers with clock skew, which discovery fills.
     pub fn clock_skew_table(&self) -> Arc<ClockSkews> {
@@ -60,23 +75,34 @@ impl ServerTracker {
     /// the shutdowns that are withheld.
     ///
     /// `is_for_all` means that the command was sent to every instance. `sent_ms` is when it was sent, and identifies
-    /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns whether
-    /// anything has changed, and whether that change is stored for the other instances.
+    /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns what has
+    /// changed, and whether that change is stored for the other instances.
     pub async fn resume(
         &self,
         is_for_all: bool,
         sent_ms: Option<u64>,
-    ) -> (bool, Result<(), SharedStoreError>) {
-        let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
+    ) -> (Resumed, Result<(), SharedStoreError>) {
+        let pause = self.settings.control.state().paused;
+        let is_paused = pause.as_ref().is_some_and(|pause| !pause.automatic);
         let is_other_paused =
             is_for_all && self.store.is_shared() && self.store.lock().orders().is_pause_ended_by(sent_ms);
+        let failed = self.store.lock().renewal_tally().failed();
 
         let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
-        if is_paused || is_other_paused {
-            return (has_changed, stored);
-        }
-        let (has_allowed, shared) = self.allow_withheld_shutdowns().await;
-        (has_changed || has_allowed, stored.and(shared.map_err(SharedStoreError::Bucket)))
+        let (allowed_shutdowns, shared) =
+            if is_paused || is_other_paused { (0, Ok(())) } else { self.allow_withheld_shutdowns().await };
+
+        let ended_pause = is_paused || (pause.is_some() && self.settings.control.state().paused.is_none());
+        let state = self.store.lock();
+        let resumed = Resumed {
+            has_changed: has_changed || allowed_shutdowns > 0,
+            ended_pause,
+            cleared_failures: failed.saturating_sub(state.renewal_tally().failed()),
+            allowed_shutdowns,
+            is_stopped: state.reported_stop().is_some(),
+            requests: state.records.requested().len(),
+        };
+        (resumed, stored.and(shared.map_err(SharedStoreError::Bucket)))
     }
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.

@@ -196,6 +196,7 @@ impl ServerTracker {
 
             if record.is_stuck_out_of_service(now) {
                 view.stranded += 1;
+                view.expired += usize::from(!record.phase().is_stuck_out_of_service());
                 continue;
             }
             if record.phase() == RecordPhase::Absent {
@@ -224,7 +225,7 @@ impl ServerTracker {
     /// unknown.
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
         let has_unknown_jwt = |record: &ServerRecord| {
-            // We have seen the server's token, but another provisioner has configured the server.
+            // We have seen the server's token, but have no record of configuring the server.
             let is_discovered = record.credential.expires.is_some() && record.provisioning.is_none();
             (is_discovered || self.settings.renewal.enabled)
                 && record.credential.provisioning_jwt_expires.is_none()
@@ -361,38 +362,14 @@ impl ServerTracker {
 
     /// Warns of servers that are not renewed, and of expired credentials on which this instance depends.
     fn credential_warnings(&self, state: &TrackerState, credentials: &CredentialsView) -> Vec<String> {
-        let CredentialsView { expiry_unknown, token_unknown, .. } = *credentials;
-        let mut warnings = Vec::new();
+        let unknown_jwt = credentials.unknown_jwt().filter(|_| self.settings.renewal.enabled);
+        let unknown = credentials.unknown_expiry().into_iter().chain(unknown_jwt);
+        let mut warnings: Vec<_> = unknown.map(|unknown| unknown.warning()).collect();
 
-        if expiry_unknown > 0 {
-            let servers = counted(expiry_unknown, "running server", "running servers");
-            let they_are = if expiry_unknown == 1 { "it is" } else { "they are" };
-            // A server whose record may be outdated is still renewed by the dates in that record.
-            let is_outdated = |record: &ServerRecord| {
-                record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
-            };
-            let consequence = if state.records.all().values().map(Box::as_ref).any(is_outdated) {
-                "because this instance's state was restored from a backup, or its disk was full".to_owned()
-            } else {
-                format!("so {they_are} not renewed")
-            };
-            warnings.push(format!(
-                "credential expiry is unknown for {servers}, {consequence}: run \
-                 `quartermaster reprovision --expiry-unknown --reason REASON`"
-            ));
-        }
-        if token_unknown > 0 && self.settings.renewal.enabled {
-            let servers_are = counted(token_unknown, "server is", "servers are");
-            let them = if token_unknown == 1 { "it" } else { "them" };
-            warnings.push(format!(
-                "{servers_are} not renewed, because another provisioner configured {them}: run \
-                 `quartermaster reprovision --expiry-unknown --reason REASON`"
-            ));
-        }
         if state.records.is_full() {
             warnings.push(
                 "the limit on server records is reached, so new servers are not renewed: delete old records \
-                    with `forget`"
+                    with `quartermaster forget --state absent --reason gone`"
                     .to_owned(),
             );
         }

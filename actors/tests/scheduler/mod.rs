@@ -356,7 +356,7 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
         let web = Identity::parse("web.example.net").unwrap();
         let view = site.scheduler.host(web.clone()).await.unwrap().unwrap();
         assert_eq!((view.state, view.failure), (HostState::Deferred, None));
-        assert_eq!(view.note.as_deref(), Some("deferred by the helper: not before the move"));
+        assert_eq!(view.note.as_deref(), Some("deferred: not before the move"));
         assert_eq!(site.scheduler.overview().await.unwrap().failures, []);
         let history = site.settings.attempts.journal.history(&web);
         assert!(history[0].steps.iter().all(|step| step.error.is_none()), "{history:?}");

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_actors::model::UnknownExpiry;
 use quartermaster_common::clock::rfc3339;
 
 use super::problem::shortened;
@@ -78,7 +79,7 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<HealthProblem> {
         }
         None => problem,
     };
-    Some(problem.fix("once the cause is resolved, run: quartermaster resume --reason REASON"))
+    Some(problem.fix("when provisioning may continue, run: quartermaster resume --reason REASON"))
 }
 
 /// A problem for each warning of an instance, except the warnings that its report also lists elsewhere. Those are
@@ -89,12 +90,22 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = HealthProblem> {
     covered.extend(&status.tracker.renewal_held);
     covered.extend(status.problems.iter().map(|problem| &problem.text));
 
-    status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {
-        HealthProblem::bad(ProblemKind::Warning, shortened(warning)).text(warning).fix(
-            "fix the cause that the warning names; to check the configuration and connections, run: \
-                quartermaster check --connect",
-        )
-    })
+    let uncovered = status.warnings.iter().filter(move |warning| !covered.contains(warning));
+    uncovered.map(|warning| warning_problem(status, warning))
+}
+
+fn warning_problem(status: &StatusReport, warning: &str) -> HealthProblem {
+    let credentials = &status.tracker.credentials;
+    let mut unknown = credentials.unknown_expiry().into_iter().chain(credentials.unknown_jwt());
+
+    match unknown.find(|unknown| unknown.warning() == warning) {
+        Some(UnknownExpiry { hosts, text }) => HealthProblem::bad(ProblemKind::Warning, text)
+            .affecting(hosts, "expiry unknown")
+            .fix(UnknownExpiry::FIX),
+        None => HealthProblem::bad(ProblemKind::Warning, shortened(warning))
+            .text(warning)
+            .fix(format!("to test the configuration and the connections, run: {CHECK_CONNECT}")),
+    }
 }
 
 /// An entry if all instances that have responded are on standby.

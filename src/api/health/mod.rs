@@ -11,6 +11,7 @@
 
 mod clock_skew;
 mod connections;
+mod headline;
 mod instances;
 mod networks;
 mod problem;
@@ -91,7 +92,7 @@ impl HealthSummary {
         Self {
             is_good: level == ProblemLevel::Note,
             is_bad: level == ProblemLevel::Bad,
-            headline: headline(&problems, &figures) + doubt,
+            headline: headline::headline(&problems, &figures) + doubt,
             advice: distinct(advice.cloned().chain(figures.limited_rollback())),
             problems,
         }
@@ -116,33 +117,6 @@ impl HealthSummary {
             (false, false) => Mark::Unproven,
         }
     }
-}
-
-/// The root cause or, if there is none, what is known to work. `problems` must be sorted.
-fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
-    let notes = problems.iter().filter(|problem| problem.level == ProblemLevel::Note);
-    let notes = distinct(notes.map(|note| note.summary.clone()));
-
-    // A problem displaces the notes from the headline. Shutdowns stay, because they would otherwise continue
-    // unnoticed.
-    let shutdowns = figures.shut_down().map(|problem| problem.summary);
-
-    // A stop of renewal stays too, because it lasts until the operator acts, even after its cause is fixed.
-    let is_stopped = figures.any_forecast(|forecast| forecast.is_stopped);
-    let stop = problems.first().filter(|root| is_stopped && root.kind != ProblemKind::Renewal);
-    let lasting = stop.map(|_| "renewal is stopped".to_owned()).into_iter().chain(shutdowns);
-
-    let (start, rest) = match problems.first() {
-        Some(root) if root.kind == ProblemKind::Failing && figures.has_one_reason() => {
-            (root.summary.clone(), lasting.collect())
-        }
-        Some(root) if root.level == ProblemLevel::Bad => {
-            (root.summary.clone(), figures.attention_summary().into_iter().chain(lasting).collect())
-        }
-        Some(root) if root.level == ProblemLevel::Unproven => (root.summary.clone(), notes),
-        _ => (readiness::summary(figures, problems), notes),
-    };
-    if rest.is_empty() { start } else { format!("{start}; {}", rest.join(", ")) }
 }
 
 /// Drops repeated items, and keeps the order.

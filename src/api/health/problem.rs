@@ -93,12 +93,23 @@ pub struct HealthProblem {
     /// The fix.
     #[serde(rename = "remedy")]
     pub fix: String,
+    /// Set if the entry is about servers, and its summary counts them.
+    #[serde(skip)]
+    pub(super) affected: Option<AffectedServers>,
+}
+
+/// The servers that have a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct AffectedServers {
+    pub hosts: usize,
+    /// The problem in a few words and without a number, for a headline that names several.
+    pub label: &'static str,
 }
 
 impl HealthProblem {
     pub(crate) fn new(level: ProblemLevel, kind: ProblemKind, summary: impl Into<String>) -> Self {
         let summary = summary.into();
-        Self { level, kind, reason: None, text: summary.clone(), summary, fix: String::new() }
+        Self { level, kind, reason: None, text: summary.clone(), summary, fix: String::new(), affected: None }
     }
 
     pub(crate) fn bad(kind: ProblemKind, summary: impl Into<String>) -> Self {
@@ -118,8 +129,16 @@ impl HealthProblem {
         }
     }
 
-    /// What the text adds to a headline that has the summary. Empty if it adds nothing.
-    pub(crate) fn beyond_summary(&self) -> String {
+    pub(super) fn affecting(self, hosts: usize, label: &'static str) -> Self {
+        Self { affected: Some(AffectedServers { hosts, label }), ..self }
+    }
+
+    /// What the text adds to this headline. Empty if it adds nothing.
+    pub(crate) fn beyond(&self, headline: &str) -> String {
+        if !headline.starts_with(&self.summary) {
+            return self.text.clone();
+        }
+
         // A colon in parentheses does not introduce a cause.
         let before_brackets = self.summary.split('(').next().unwrap_or_default();
         let (subject, cause) = self.summary.split_at(before_brackets.find(':').unwrap_or(self.summary.len()));

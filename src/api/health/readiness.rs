@@ -11,6 +11,7 @@ use quartermaster_actors::scheduler::CANNOT_CONFIRM;
 use super::servers::{ServerFigures, blocked_renewal};
 use super::{HealthProblem, ProblemKind, ProblemLevel, by_number, servers};
 
+const WAIT: &str = "wait a moment";
 const ADD_FLEET: &str = "add the `fleet` section to the configuration; see docs/renewal.md";
 
 /// An entry for each thing that could not be confirmed.
@@ -32,7 +33,7 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&HealthProble
     let mut gaps = renewal_gaps(figures);
     // Stored records only say what was true before the instance started.
     if !figures.any_forecast(|forecast| forecast.has_fleet_scan) {
-        gaps.push(unproven("the first fleet scan has not finished yet").fix("wait a moment"));
+        gaps.push(unproven("the first fleet scan has not finished yet").fix(WAIT));
     }
     gaps
 }
@@ -146,5 +147,6 @@ fn condition_note(ConditionGap { hosts, example, condition }: ConditionGap, unkn
         HealthProblem::note(ProblemKind::Unknown, unknown)
             .text(format!("renewal readiness is unknown for {}, {such_as}", servers(hosts)))
     };
-    problem.fix(condition.fix)
+    // A server that was provisioned moments ago has no fix.
+    problem.fix(if condition.fix.is_empty() { WAIT.to_owned() } else { condition.fix })
 }

@@ -10,15 +10,26 @@ use std::collections::BTreeMap;
 
 use quartermaster_actors::model::{
     ConditionGap, Counts, FailureReason, HostState, PreflightGroup, PreflightReason, RenewalForecast,
-    detail_for, unmet_conditions_of,
+    UnknownExpiry, detail_for, unmet_conditions_of,
 };
 
+use super::headline::attention;
 use super::problem::shortened;
 use super::{
     HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number, sentences, servers,
 };
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
+const CANNOT_BE_RENEWED: &str = "cannot be renewed";
+const OUT_OF_SERVICE: &str = "out of service";
+
+const fn failure_label(reason: Option<FailureReason>) -> &'static str {
+    match reason {
+        Some(FailureReason::Pending) => "not admitted",
+        Some(FailureReason::Unconfirmed) => OUT_OF_SERVICE,
+        _ => "provisioning fails",
+    }
+}
 
 /// The summary for servers whose renewal has an obstacle, but is not late yet.
 pub(super) fn blocked_renewal(count: usize) -> String {
@@ -141,45 +152,60 @@ impl<'a> ServerFigures<'a> {
         problems
     }
 
-    fn count_needing_attention(&self) -> usize {
+    /// The servers whose provisioning fails, that are pending, or that were not seen after their restart.
+    fn count_failing(&self) -> usize {
         // Instances that are busy only report counts.
         let Counts { retrying, failed, pending, .. } = self.counts;
         let listed: usize = self.reports.overview.problems.iter().map(|problem| problem.hosts).sum();
         listed.max(retrying + failed + pending)
     }
 
-    /// Such as `2 of 9 servers need attention`.
-    pub(crate) fn attention_summary(&self) -> Option<String> {
-        let count = self.count_needing_attention();
-        let need = by_number(count, "needs", "need");
-        (count > 0)
-            .then(|| format!("{count} of {} {need} attention", servers(self.server_count().max(count))))
+    /// The number of servers that have any of these problems. Notes don't count, and each server counts once.
+    pub(super) fn count_needing_attention(&self, problems: &[HealthProblem]) -> usize {
+        let bad = || problems.iter().filter(|problem| problem.level == ProblemLevel::Bad);
+        let hosts_of = |problem: &HealthProblem| problem.affected.map_or(0, |affected| affected.hosts);
+        let with_kind = |kind| bad().filter(|problem| problem.kind == kind).map(hosts_of).sum::<usize>();
+
+        let recorded = self.forecast_total(|forecast| forecast.attention.hosts);
+        let only_recorded = recorded.saturating_sub(self.reports.overview.also_recorded);
+        let recorded_absent = self.forecast_total(|forecast| forecast.attention.not_responding);
+        let only_absent = with_kind(ProblemKind::Absent).saturating_sub(recorded_absent);
+        // A server whose shutdown is withheld is deferred.
+        let deferred = with_kind(ProblemKind::Deferred).max(with_kind(ProblemKind::ShutDown));
+        let all = (self.count_failing() + only_recorded + only_absent + deferred).min(self.server_count());
+
+        // The figures are not from the same moment, and an instance of an earlier release has no `attention`.
+        bad().map(hosts_of).fold(all, usize::max)
+    }
+
+    /// The labels of all reasons for which provisioning fails.
+    pub(super) fn failure_labels(&self) -> impl Iterator<Item = &'static str> {
+        let problems = self.reports.overview.problems.iter();
+        problems.map(|problem| failure_label(FailureReason::from_name(&problem.advice.reason)))
     }
 
     fn failing(&self) -> Option<HealthProblem> {
-        let summary = self.attention_summary()?;
+        let count = self.count_failing();
+        if count == 0 {
+            return None;
+        }
+
         let Some(first) = self.reports.overview.problems.first() else {
-            return Some(HealthProblem::bad(ProblemKind::Failing, summary).fix("quartermaster hosts"));
+            let problem = HealthProblem::bad(ProblemKind::Failing, attention(count, self));
+            return Some(problem.affecting(count, failure_label(None)).fix("quartermaster hosts"));
         };
 
         let has_rules = self.any_forecast(|forecast| forecast.has_rules);
         let reason = FailureReason::from_name(&first.advice.reason);
-        let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
+        let summary = match reason {
+            Some(reason) => sentences::failing(reason, first.hosts, has_rules),
+            None => format!("provisioning fails for {}", servers(first.hosts)),
+        };
 
         let text = format!("{summary}, such as {}: {}", first.example, first.advice.detail);
         let problem =
             HealthProblem::bad(ProblemKind::Failing, summary).reason(Some(first.advice.reason.as_str()));
-        Some(problem.text(text).fix(&first.advice.fix))
-    }
-
-    /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
-    /// of them.
-    pub(crate) fn has_one_reason(&self) -> bool {
-        self.reports
-            .overview
-            .problems
-            .first()
-            .is_none_or(|first| first.hosts == self.count_needing_attention())
+        Some(problem.affecting(first.hosts, failure_label(reason)).text(text).fix(&first.advice.fix))
     }
 
     fn would_fail(&self, group: &PreflightGroup) -> HealthProblem {
@@ -200,6 +226,7 @@ impl<'a> ServerFigures<'a> {
         } else {
             HealthProblem::note(ProblemKind::WouldFail, summary)
         };
+        let problem = problem.affecting(group.hosts, CANNOT_BE_RENEWED);
         problem.reason(group.preflight.reason.map(PreflightReason::name)).text(text).fix(&group.fix)
     }
 
@@ -212,6 +239,7 @@ impl<'a> ServerFigures<'a> {
         let problem = if self.total(|status| status.tracker.credentials.overdue) > 0 {
             HealthProblem::bad(ProblemKind::WouldFail, format!("{} cannot be renewed", servers(count)))
                 .because(cause)
+                .affecting(count, CANNOT_BE_RENEWED)
         } else {
             let summary = blocked_renewal(count);
             HealthProblem::note(ProblemKind::WouldFail, &summary).text(format!("{summary}: {cause}"))
@@ -231,7 +259,7 @@ impl<'a> ServerFigures<'a> {
             ProblemKind::WouldFail,
             format!("renewal would shut down {}, and is blocked", servers(count)),
         );
-        Some(problem.fix(
+        Some(problem.affecting(count, CANNOT_BE_RENEWED).fix(
             "correct the rules or their lookup table, or `reprovision` these servers by name; see: quartermaster diff",
         ))
     }
@@ -250,7 +278,7 @@ impl<'a> ServerFigures<'a> {
         let summary =
             format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
         let problem = HealthProblem::note(ProblemKind::Renewal, summary);
-        Some(problem.fix("quartermaster reprovision --expiry-unknown --reason REASON"))
+        Some(problem.fix(UnknownExpiry::FIX))
     }
 
     /// New machines that the rules or the helper would shut down, if the limit on shutdowns were not reached.
@@ -264,7 +292,7 @@ impl<'a> ServerFigures<'a> {
             "the shutdown of {} is withheld, because the limit for 24 hours (`staging.canary`) is reached",
             servers(count)
         );
-        Some(HealthProblem::bad(ProblemKind::ShutDown, summary).fix(
+        Some(HealthProblem::bad(ProblemKind::ShutDown, summary).affecting(count, "shutdown withheld").fix(
             "see `quartermaster hosts --state deferred`, and correct the rules, their inventory or the helper; if the \
              shutdowns are intended, run: quartermaster resume --reason intended",
         ))
@@ -302,7 +330,7 @@ impl<'a> ServerFigures<'a> {
         }
 
         let example = self.reports.instances.iter().filter_map(|status| status.deferral.as_deref()).min();
-        let example = example.unwrap_or("the rules or the helper deferred provisioning");
+        let example = example.unwrap_or("no instance has reported the reason");
         let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
 
         let has_provisioned_any = serving + restarting + unconfirmed > 0;
@@ -311,6 +339,7 @@ impl<'a> ServerFigures<'a> {
         } else if self.any_forecast(|forecast| forecast.sees_servers) {
             HealthProblem::bad(ProblemKind::Deferred, format!("{text}, and no server is in service"))
                 .because(example)
+                .affecting(deferred, "deferred")
         } else {
             let summary = format!("{text}, and none is known to be in service");
             HealthProblem::new(ProblemLevel::Unproven, ProblemKind::Deferred, summary).because(example)
@@ -347,7 +376,7 @@ impl<'a> ServerFigures<'a> {
 
         let text = format!("{silent} of {} stopped responding", servers(self.server_count()));
         let problem = if silent > self.server_count() / 2 {
-            HealthProblem::bad(ProblemKind::Absent, text)
+            HealthProblem::bad(ProblemKind::Absent, text).affecting(silent, "not responding")
         } else {
             HealthProblem::note(ProblemKind::Absent, format!("{silent} not responding")).text(text)
         };
@@ -368,10 +397,9 @@ impl<'a> ServerFigures<'a> {
 
         let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
         let problem = HealthProblem::bad(ProblemKind::LockedOut, summary)
-            .because("the token or certificate expired while the machine was offline");
-        Some(problem.fix(format!(
-            "start each machine and wait for the rescue script to return it to \
-            provisioning mode, or `forget` it; see: {LIST_EXPIRED}"
+            .because("the token or certificate expired while the server was not responding");
+        Some(problem.affecting(count, "locked out").fix(format!(
+            "return each machine to provisioning mode as in docs/rescue.md, or `forget` it; see: {LIST_EXPIRED}"
         )))
     }
 
@@ -440,25 +468,41 @@ impl<'a> ServerFigures<'a> {
     fn renewal(&self) -> Vec<HealthProblem> {
         let mut problems = Vec::new();
 
-        let stranded = self.total(|status| status.tracker.credentials.stranded);
-        if stranded > 0 {
-            let summary =
-                format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
-            let problem = HealthProblem::bad(ProblemKind::Stranded, summary);
-            problems.push(
-                problem
-                    .because("credentials expired, or did not come back after a restart")
-                    .fix(LIST_EXPIRED),
+        let missing = self.total(|status| {
+            let credentials = &status.tracker.credentials;
+            credentials.stranded.saturating_sub(credentials.expired)
+        });
+        if missing > 0 {
+            let have = by_number(missing, "has", "have");
+            let summary = format!(
+                "{} {have} not returned to service after a restart by Quartermaster",
+                servers(missing)
             );
+            let problem =
+                HealthProblem::bad(ProblemKind::Stranded, summary).affecting(missing, OUT_OF_SERVICE);
+            problems.push(
+                problem.fix(format!("to list the servers that are out of service, run: {LIST_EXPIRED}")),
+            );
+        }
+
+        let expired = self.total(|status| status.tracker.credentials.expired);
+        if expired > 0 {
+            let summary = format!("the credentials of {} have expired", servers(expired));
+            let problem = HealthProblem::bad(ProblemKind::Stranded, summary);
+            problems.push(problem.affecting(expired, "credentials expired").fix(LIST_EXPIRED));
         }
 
         for status in &self.reports.instances {
             let Some(why) = &status.tracker.renewal_held else { continue };
-            let fix = if status.forecast.as_ref().is_some_and(|forecast| forecast.is_stopped) {
-                "fix the cause, then repair or `forget` the failed servers, or run: quartermaster resume \
-                 --reason corrected"
-            } else {
-                "fix the cause; renewal then continues automatically"
+            let stopped = status.forecast.as_ref().filter(|forecast| forecast.is_stopped);
+            let fix = match stopped.map(|forecast| &forecast.failed_example) {
+                Some(Some(host)) => format!(
+                    "correct the failure that `quartermaster host {host}` shows, then run: quartermaster resume \
+                     --reason corrected"
+                ),
+                Some(None) => "correct these failures, then run: quartermaster resume --reason corrected".to_owned(),
+                None => "renewal continues automatically; to test whether it would work now, run: quartermaster diff"
+                    .to_owned(),
             };
             // `why` is a whole sentence that already says what is stopped or slowed.
             problems.push(HealthProblem::bad(ProblemKind::Renewal, shortened(why)).text(why).fix(fix));
@@ -470,6 +514,7 @@ impl<'a> ServerFigures<'a> {
                 ProblemKind::Renewal,
                 format!("renewal is overdue for {}", servers(overdue)),
             );
+            let problem = problem.affecting(overdue, "renewal overdue");
             problems.push(problem.fix("quartermaster hosts --expires-within 90d"));
         }
         problems

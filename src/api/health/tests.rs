@@ -64,7 +64,10 @@ async fn reason_of_a_pause_is_said_once() {
     let health_summary = judge(&[&report(&json!({"run_state": {"paused": paused}}))], true);
 
     assert_eq!(health_summary.headline, "provisioning is paused: move: rack 4");
-    assert_eq!(health_summary.problems[0].beyond_summary(), "Paused by ann since 1970-01-01T00:00:00Z");
+    assert_eq!(
+        health_summary.problems[0].beyond(&health_summary.headline),
+        "Paused by ann since 1970-01-01T00:00:00Z"
+    );
 }
 
 #[actix::test]
@@ -90,12 +93,12 @@ async fn stop_of_renewal_is_said_once() {
 
     let short = "renewal tries single servers, because web1 did not serve again after the call";
     assert_eq!(health_summary(short).headline, short);
-    assert_eq!(health_summary(short).problems[0].beyond_summary(), "");
+    assert_eq!(health_summary(short).problems[0].beyond(short), "");
 
     let start = "the change of plugin.choria.middleware_hosts (new brokers: londn.example.net:4222) is held, because 2";
     let long = format!("{start} servers did not serve again with it, such as lon1.example.net");
     assert_eq!(health_summary(&long).headline, format!("{start} servers …"));
-    assert_eq!(health_summary(&long).problems[0].beyond_summary(), long);
+    assert_eq!(health_summary(&long).problems[0].beyond(&format!("{start} servers …")), long);
 }
 
 #[actix::test]
@@ -174,8 +177,7 @@ async fn blocked_renewal_is_named_early() {
 async fn good_names_its_limits() {
     check(
         &json!({"fleet": {"deferred": 2}, "outlook": {"same": 6, "outdated": 3, "unbound": 4}, "missing": ["p2"]}),
-        "✓ 9 of 11 servers in service, all ready for renewal; p2 is missing from the cluster, 2 deferred, 3 \
-         outdated, 4 not bound to a host key",
+        "✓ 9 of 11 servers in service, all ready for renewal; p2 is missing from the cluster, and 3 more notes",
     );
 }
 
@@ -197,7 +199,8 @@ async fn counts_alone_make_it_bad() {
 
 #[actix::test]
 async fn headline_names_the_cause() {
-    let late = json!({"renewal_held": "cycles fail", "credentials": {"overdue": 2, "stranded": 1}});
+    // One server has all of these problems.
+    let late = json!({"renewal_held": "cycles fail", "credentials": {"overdue": 1, "stranded": 1}});
 
     check(
         &json!({"rollout": late, "outlook": found("would_fail", "call_refused", 2)}),
@@ -205,13 +208,62 @@ async fn headline_names_the_cause() {
     );
     check(
         &json!({"rollout": late, "warnings": ["cycles fail", "the signer has expired"]}),
-        "✗ the signer has expired",
+        "✗ the signer has expired; 1 of 9 servers needs attention",
     );
     check(&json!({"rollout": late, "fleet": {"failed": 1}}), "✗ 1 of 10 servers needs attention");
     check(
         &json!({"rollout": late, "outlook": {"locked_out": 1}}),
-        "✗ 1 server is locked out: the token or certificate expired while the machine was offline",
+        "✗ 1 server is locked out: the token or certificate expired while the server was not responding",
     );
+}
+
+#[actix::test]
+async fn headline_has_one_count_with_all_servers() {
+    let mut forecast = found("would_fail", "rules_fail", 7);
+    forecast["attention"] = json!({"hosts": 7, "not_responding": 0});
+    let status = report(&json!({"fleet": {"serving": 103, "failed": 3}, "outlook": forecast}));
+
+    for (also_recorded, count) in [(0, 10), (2, 8)] {
+        let overview =
+            &FleetOverview { counts: status.fleet.counts, also_recorded, ..FleetOverview::default() };
+        let site =
+            InstanceReports { instances: vec![&status], overview, silent: Vec::new(), asked_all: true };
+        let HealthSummary { headline, problems, .. } = HealthSummary::new(site);
+
+        assert_eq!(
+            headline,
+            format!("{count} of 106 servers need attention (cannot be renewed, provisioning fails)")
+        );
+        assert!(problems[0].beyond(&headline).starts_with("7 servers cannot be renewed, such as web1"));
+    }
+
+    // One of the six that are absent is locked out, and the seventh server is overdue.
+    let forecast = json!({"locked_out": 1, "attention": {"hosts": 2, "not_responding": 1}});
+    check(
+        &json!({"fleet": {"serving": 3, "absent": 6}, "outlook": forecast, "rollout": {"credentials": {"overdue": 1}}}),
+        "✗ 7 of 9 servers need attention (locked out, not responding, renewal overdue)",
+    );
+}
+
+#[actix::test]
+async fn expired_credentials_are_told_from_a_failed_restart() {
+    let status = report(&json!({"rollout": {"credentials": {"stranded": 3, "expired": 2}}}));
+
+    let problems = judge(&[&status], true).problems;
+    assert_eq!(problems[0].text, "1 server has not returned to service after a restart by Quartermaster");
+    assert_eq!(problems[1].text, "the credentials of 2 servers have expired");
+}
+
+#[actix::test]
+async fn unknown_provisioning_jwt_has_its_own_fix() {
+    let seen = "2 servers are not renewed, because this instance has not seen their provisioning.jwt";
+    let fix = "quartermaster reprovision --expiry-unknown --reason REASON";
+    let status = report(
+        &json!({"rollout": {"credentials": {"token_unknown": 2}}, "warnings": [format!("{seen}: run `{fix}`")]}),
+    );
+
+    let HealthSummary { headline, problems, .. } = judge(&[&status], true);
+    assert_eq!((headline.as_str(), problems[0].fix.as_str()), (seen, fix));
 }
 
 #[actix::test]
@@ -225,8 +277,7 @@ async fn headline_names_a_stop_of_renewal_once() {
     check(&stopped(0), "✗ renewal is stopped, because …");
     check(
         &stopped(5),
-        "✗ 5 servers are out of service: credentials expired, or did not come back after a \
-        restart; renewal is stopped",
+        "✗ 5 servers have not returned to service after a restart by Quartermaster; renewal is stopped",
     );
 }
 
@@ -388,6 +439,15 @@ async fn server_on_two_instances_hides_no_lost_one() {
     let problems = overview.problems.iter().map(|problem| (problem.example.as_str(), problem.hosts));
     assert_eq!(problems.collect::<Vec<_>>(), [("x", 1), ("y", 1)]);
     assert!(!overview.is_approximate);
+}
+
+#[actix::test]
+async fn server_that_two_instances_and_its_record_count_is_subtracted_once() {
+    let row =
+        json!({"name": "x", "state": "retrying", "reason": "helper", "rank": 1, "is_also_recorded": true});
+    let changes = json!({"also_recorded": 1, "listing": {"hosts": [row]}});
+
+    assert_eq!(joined_overview(&retrying_x("p2", &changes), &[retrying_x("p1", &changes)]).also_recorded, 1);
 }
 
 #[actix::test]

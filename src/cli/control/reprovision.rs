@@ -11,6 +11,7 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::telemetry::plain_text;
+use quartermaster_common::text::counted;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -152,7 +153,8 @@ fn final_summary(end: &ReprovisionProgress, total: usize) -> String {
 }
 
 fn write_left_out(text: &mut String, groups: &[LeftOut], what: &str) {
-    for LeftOut { reason, hosts, examples } in groups {
+    for LeftOut { reason, hosts, examples, is_queued } in groups {
+        let what = if *is_queued { "blocked for now" } else { what };
         let _ = write!(text, "\n  {} {what}, such as {}: {reason}", servers(*hosts), examples.join(", "));
     }
 }
@@ -161,12 +163,19 @@ fn write_left_out(text: &mut String, groups: &[LeftOut], what: &str) {
 /// working at the moment.
 pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
     let plan = &receipt.plan;
-    let operation = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
     let time = show::span(plan.seconds.saturating_mul(1000));
-    let mut text = match plan.hosts {
-        0 => format!("no servers to reprovision{state}"),
-        hosts => format!("{operation} {}, which takes about {time}{state}", servers(hosts)),
+    let queued = counted(plan.hosts + receipt.held, "request", "requests");
+    let mut text = match (plan.hosts, plan.dry_run) {
+        (0, _) if receipt.held == 0 => "no servers to reprovision".to_owned(),
+        (0, true) => format!("would queue {queued}, but no server can be reprovisioned now"),
+        (0, false) => format!("{queued} queued, but no server can be reprovisioned now"),
+        (hosts, true) => format!("would reprovision {}, which takes about {time}", servers(hosts)),
+        (hosts, false) if state.is_empty() => {
+            format!("reprovisioning {}, which takes about {time}", servers(hosts))
+        }
+        (_, false) => format!("{queued} queued until the instance is working again"),
     };
+    text.push_str(state);
 
     if plan.unknown > 0 {
         let _ = write!(
@@ -177,6 +186,12 @@ pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
         );
     }
     write_left_out(&mut text, &plan.left_out, "skipped");
+    if receipt.held > 0 && !plan.dry_run {
+        text.push_str(
+            "\n  a blocked server stays queued, and restarts as soon as it can be reprovisioned. To cancel all queued \
+             requests, run: quartermaster reprovision --cancel --reason REASON",
+        );
+    }
     for warning in &receipt.policy_warnings {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }

@@ -202,13 +202,12 @@ fn selected_servers(
     Some(lines.join("\n  ") + "\n")
 }
 
-/// What one instance has done for a command, and its state afterwards.
+/// What one instance has done for a command, and its state afterwards unless it works normally.
 fn change_text(report: &ChangeReport) -> String {
     let instance = &report.instance;
     let run_state = &report.run_state.text;
     let warning =
         report.warning.as_ref().map_or_default(|warning| format!("{instance}: warning: {warning}\n"));
-    // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
     let waits = if report.run_state.is_working() { String::new() } else { format!("; now {run_state}") };
 
     if let Some(receipt) = &report.reprovision {
@@ -218,19 +217,14 @@ fn change_text(report: &ChangeReport) -> String {
         return format!("{instance}: {summary}{waits}\n{warning}");
     }
 
-    let host = report.host.as_ref().map_or_default(|host| format!(" {host}"));
-    let done = match report.forgotten {
-        Some(count) => format!("{} forgotten", servers(count)),
-        None if report.changed => "done".to_owned(),
-        None => "nothing to do".to_owned(),
+    let effect = match (&report.effect, report.forgotten) {
+        (Some(effect), _) => effect.clone(),
+        (None, Some(count)) => format!("{} forgotten", servers(count)),
+        // An instance of the previous release doesn't describe its changes.
+        (None, None) if report.changed => format!("{}: done", report.operation),
+        (None, None) => format!("{}: nothing to do", report.operation),
     };
-    let in_flight = match report.in_flight {
-        0 => String::new(),
-        1 => "; 1 server in progress".to_owned(),
-        many => format!("; {many} servers in progress"),
-    };
-
-    format!("{instance}: {}{host}: {done}; now {run_state}{in_flight}\n{warning}", report.operation)
+    format!("{instance}: {effect}{waits}\n{warning}")
 }
 
 /// The label of a fix. Piped output keeps the label that scripts may search for.

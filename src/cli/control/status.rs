@@ -95,7 +95,7 @@ fn screen(SiteHealth { replies, overview, health_summary, .. }: &SiteHealth) -> 
     let mut shown = ShownTexts::default();
     let trouble = |problem: &HealthProblem| {
         let is_headline = health_summary.problems.first() == Some(problem);
-        let text = if is_headline { problem.beyond_summary() } else { problem.text.clone() };
+        let text = if is_headline { problem.beyond(&health_summary.headline) } else { problem.text.clone() };
         (shown.add(&text), problem.fix.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();

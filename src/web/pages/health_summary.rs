@@ -54,7 +54,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Html {
             p.headline { (mark.sign()) " " (with_code(&upper_first(&headline))) }
             @if let Some(root) = root {
                 // Only the page of the fleet shows the cause, and only the others show the link.
-                div.root { (root_cause(root, data, admin)) }
+                div.root { (root_cause(root, &headline, data, admin)) }
                 p.elsewhere { a href="/" { "See how to fix this" } }
             }
             @if data.overview.shutdowns.hosts > 0 {
@@ -83,7 +83,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Html {
     }
 }
 
-fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Html {
+fn root_cause(root: &HealthProblem, headline: &str, data: &PageData, admin: bool) -> Html {
     // The table of failures has their example and their fix.
     if root.kind == ProblemKind::Failing && !data.overview.problems.is_empty() {
         return Html::default();
@@ -93,7 +93,7 @@ fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Html {
     // After an automatic pause, these are the latest servers that did not come back from their restart.
     // The button only resumes this instance, so it is not offered for the pause of another one.
     let not_serving = &data.status.tracker.not_serving;
-    let more = root.beyond_summary();
+    let more = root.beyond(headline);
     html! {
         @if !more.is_empty() { p { (with_code(&more)) } }
         @if is_pause && !not_serving.is_empty() {

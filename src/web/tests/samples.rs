@@ -85,6 +85,7 @@ pub(crate) fn overview() -> FleetOverview {
         has_rules: false,
         is_approximate: false,
         listing: None,
+        also_recorded: 0,
         shutdowns: RecentShutdowns { hosts: 1, latest: vec![shutdown], withheld: 0 },
         problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),

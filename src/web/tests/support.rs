@@ -154,6 +154,7 @@ impl FakeDesk {
         let StatusReport { instance, run_state, .. } = api.status();
         let operation = operation.name.to_owned();
         let report = ChangeReport {
+            effect: None,
             invited: None,
             forgotten: None,
             would_forget: preview.clone(),

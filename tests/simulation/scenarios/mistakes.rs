@@ -361,3 +361,28 @@ fn emergency_renewal_withholds_only_the_known_bad_change() {
         are_renewed(london, 3).await;
     });
 }
+
+#[test]
+fn commands_during_a_stop_say_what_is_queued() {
+    simulate(async {
+        let locations = Locations::serving(RULES, [2, 8], Calls::AtOnce, json!({})).await;
+        let site = &locations.site;
+        locations.set_broker(MISSPELT);
+        site.order("reprovision lon*").await;
+        locations.stops_at(MAX_FAILURES).await;
+        locations.set_broker(BROKER);
+        assert!(site.order("reprovision --cancel").await.contains(": 3 requests canceled"));
+
+        let said = site.command("reprovision ams1.example.net --reason test").await.out;
+        assert!(said.contains(": 1 request queued, but no server can be reprovisioned now"), "{said}");
+        assert!(said.contains("1 server blocked for now") && !said.contains("skipped"), "{said}");
+
+        site.order("pause").await;
+        assert!(site.order("resume").await.contains(": pause ended; renewal is still stopped"));
+        let said = site.order("resume").await;
+        let expected =
+            ": 5 failed servers no longer count toward the failure limit; 1 reprovision request is queued";
+        assert!(said.contains(expected), "{said}");
+        are_renewed(&locations.amsterdam, 1).await;
+    });
+}

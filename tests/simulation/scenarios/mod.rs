@@ -28,6 +28,7 @@ mod proof;
 mod reach;
 mod records;
 mod removal;
+mod reports;
 mod rollback;
 mod running;
 mod shutdowns;

@@ -38,7 +38,8 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
 
     let ran = run(&["pause", "--reason", "the move", "--instance", TWO]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert!(ran.out.starts_with(&format!("{TWO}: pause: done; now paused by ann@")), "{}", ran.out);
+    assert!(ran.out.starts_with(&format!("{TWO}: provisioning and renewal paused")), "{}", ran.out);
+    assert!(ran.out.contains("; now paused by ann@"), "{}", ran.out);
     assert!(ran.out.contains("because the move"), "{}", ran.out);
     let status = run(&["status", "--json"]).await.json();
     assert_eq!(status["answers"][0]["ready"]["role"], "leading");

@@ -66,9 +66,14 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let expected = [("helper", 4), ("expired_jwt", 3), ("wrong_token", 2)]
         .map(|(reason, hosts)| (reason.to_owned(), hosts));
     eventually("each has its reason", || problems(&process) == expected).await;
+    // A terminal without a size has 80 columns.
+    let sizeless = shown(&site, "hosts", 0);
+    let widest = sizeless.lines().map(|line| line.chars().count()).max().unwrap();
+    assert!((60..=80).contains(&widest), "{sizeless}");
+
     let wide = shown(&site, "status", 170);
     assert!(
-        wide.starts_with("✗ the helper failed for 4 servers; 9 of 14 servers need attention")
+        wide.starts_with("✗ 9 of 14 servers need attention (provisioning fails)")
             && wide.contains("\n  serving 5   retrying 9\n"),
         "{wide}"
     );

@@ -71,8 +71,8 @@ async fn a_pause_outlives_a_kill_and_so_does_its_end() {
     eventually("nobody is left halfway", || halfway() == 0 && process.fleet("provisioning") == 0).await;
     let done = fleet.stats().provisioned;
     let late = newcomers(&site, &process).await;
-    let (_, known) = process.get("/api/v1/hosts?text=late").unwrap();
-    assert!(known.contains(r#""total":0"#), "{known}");
+    let waiting = || process.get("/api/v1/hosts?text=late&state=waiting").unwrap().1;
+    eventually("the newcomers are listed", || waiting().contains(r#""total":3"#)).await;
     assert_eq!((late.stats().configures, fleet.stats().provisioned), (0, done));
 
     told(&site, "resume").await;

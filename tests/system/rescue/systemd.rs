@@ -152,7 +152,7 @@ fn wrong_port(init: &str, collective: &str) {
     site.is_lost(2);
     let files = site.files();
     site.check(3);
-    site.until("quartermaster host web1.example.net --json | grep 'has locked the server out twice'");
+    site.until("quartermaster host web1.example.net --json | grep 'went missing twice'");
 
     // These attempts have replaced its key.
     site.must("systemctl stop quartermaster");

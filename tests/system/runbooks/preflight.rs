@@ -148,7 +148,7 @@ pub async fn rollback(scene: &mut Scene) {
     let fix = scene.reports("put_back").await;
     scene.serves(&machine, 2).await;
 
-    fix.says("correct the cause");
+    fix.says("correct the error of its last attempt");
     scene.write("mood", "");
     scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 3).await;

@@ -127,6 +127,11 @@ impl Assignments {
         members
     }
 
+    /// Whether no other instance takes hosts.
+    pub(super) fn is_alone(&self, now: Instant) -> bool {
+        self.live_members(now).all(|name| name == self.identity)
+    }
+
     /// The instances whose key has not expired.
     fn live_members(&self, now: Instant) -> impl Iterator<Item = &str> {
         let alive = move |heard: &Instant| now < *heard + self.ttl;

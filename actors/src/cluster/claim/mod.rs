@@ -191,8 +191,11 @@ impl SeenPort for ClaimHandle {
         let assignment = match &seen {
             SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
                 let may_work = self.shared.may_work();
+                let is_paused = self.shared.is_paused_by_operator();
                 let mut assignments = self.shared.assignments();
-                if may_work { assignments.assign(host, now) } else { assignments.remember(host, now) }
+                // If all instances are paused, each queues the host, so that operators see it waiting.
+                let takes_hosts = may_work || (is_paused && assignments.is_alone(now));
+                if takes_hosts { assignments.assign(host, now) } else { assignments.remember(host, now) }
             }
             SeenHost::Serves(host) => {
                 // The host is in service, so there is nothing left to take over.
@@ -339,6 +342,11 @@ impl ClaimShared {
     /// Whether the bucket is ready and this instance is neither paused nor stopping.
     fn may_work(&self) -> bool {
         self.ttl.borrow().is_some() && self.settings.run_state.borrow().admits()
+    }
+
+    fn is_paused_by_operator(&self) -> bool {
+        let state = self.settings.run_state.borrow();
+        state.is_paused() && state.lists_servers()
     }
 
     fn assignments(&self) -> MutexGuard<'_, Assignments> {

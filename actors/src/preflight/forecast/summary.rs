@@ -159,6 +159,7 @@ impl Forecaster {
         RenewalForecast {
             has_fleet_scan: state.fleet_scan.has_completed_own_scan(),
             failed: state.renewal_tally().failed(),
+            failed_example: state.renewal_tally().first_failed().map(str::to_owned),
             is_stopped: state.reported_stop().is_some(),
             // The attempts that have waited for a canary slot for longer than a server may take to come up.
             awaiting_canary: state.queue.waiting_longer_than(self.settings.canary.confirm_within),
@@ -174,6 +175,9 @@ impl Forecaster {
 
         for (host, record) in state.records.all() {
             counts.add(state, host, record, now);
+            if self.store.has_unknown_expiry(state, record) {
+                counts.attention.add(host);
+            }
             let is_serving = record.phase() == RecordPhase::Serving;
             unbound += usize::from(has_admission && is_serving && !self.store.is_bound(host));
         }
@@ -185,7 +189,7 @@ impl Forecaster {
             sees_servers: self.store.has_fleet_connection(),
             renews: self.settings.renewal.enabled,
             has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
-            ..counts.finish()
+            ..counts.finish(state)
         }
     }
 }

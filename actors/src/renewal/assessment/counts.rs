@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
+use super::attention::AttentionSet;
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus};
 use crate::model::{PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast};
@@ -28,6 +29,7 @@ pub(crate) struct ForecastCounts {
     summary: RenewalForecast,
     reasons: BTreeMap<PreflightReason, PreflightGroup>,
     gaps: BTreeMap<(ConditionKind, &'static str), ConditionGap>,
+    pub attention: AttentionSet,
 }
 
 impl ForecastCounts {
@@ -42,6 +44,7 @@ impl ForecastCounts {
         self.summary.retired += usize::from(record.is_retired());
         self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
         self.summary.silent += usize::from(is_serving && state.fleet_scan.silent.contains(host));
+        self.attention.examine(state, host, record, now.seconds());
         // The other figures only concern servers that have the configuration that we last sent, in a monitored network.
         // That excludes those that are being reprovisioned, are lost or are retired.
         if !record.is_configured() {
@@ -52,6 +55,9 @@ impl ForecastCounts {
         let is_superseded = state.records.preflight_results.predates_input_change(host);
         self.summary.not_checked += usize::from(state.records.preflight_results.stale().contains(host));
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
+        if is_blocked {
+            self.attention.add_gaining_no_time(host);
+        }
 
         let Some(result) = assessment.server.preflight else { return };
         // Rollback is limited if the server has no verified SSH host key. Decrypting every snapshot for each summary
@@ -81,11 +87,21 @@ impl ForecastCounts {
         if record.phase() != RecordPhase::Absent {
             self.summary.would_shut_down += usize::from(would_shut_down);
             self.count_result(host, &result, is_superseded);
+
+            // A failed preflight check only matters if servers are reprovisioned.
+            let renews = state.records.schedule().renews_automatically();
+            let is_reprovisioned = renews
+                || !state.records.requested().is_empty()
+                || result.reason == Some(PreflightReason::CallRefused);
+            if (result.would_fail() && is_reprovisioned) || (would_shut_down && renews) {
+                self.attention.add(host);
+            }
         }
     }
 
-    pub(crate) fn finish(self) -> RenewalForecast {
+    pub(crate) fn finish(self, state: &TrackerState) -> RenewalForecast {
         RenewalForecast {
+            attention: self.attention.finish(state),
             reasons: self.reasons.into_values().collect(),
             gaps: Some(self.gaps.into_values().collect()),
             ..self.summary
@@ -118,8 +134,16 @@ impl ForecastCounts {
         let weakest = assessment.conditions.iter().filter(is_gap).min_by_key(|condition| condition.status());
         let Some(weakest) = weakest else { return };
 
-        let first = || ConditionGap { hosts: 0, example: host.to_string(), condition: weakest.view(host) };
-        self.gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
+        let example = |hosts| {
+            let condition = assessment.condition_view(weakest, host);
+            ConditionGap { hosts, example: host.to_string(), condition }
+        };
+        let gap = self.gaps.entry((weakest.kind, weakest.reason())).or_insert_with(|| example(0));
+        // A new server has no fix, so it must not hide an older one.
+        if gap.condition.fix.is_empty() && !assessment.is_new {
+            *gap = example(gap.hosts);
+        }
+        gap.hosts += 1;
     }
 
     /// Counts the result of the server's preflight check, grouped by its reason.

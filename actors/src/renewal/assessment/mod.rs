@@ -5,10 +5,13 @@
 //! summary, so the screens can't contradict each other. An assessment only informs: `renewal/decision.rs` decides when a
 //! server is reprovisioned, and shares only the type [`Obstacle`] with it.
 
+mod attention;
 pub(crate) mod conditions;
 mod counts;
 mod obstacle;
 mod views;
+
+use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
@@ -17,9 +20,12 @@ pub(crate) use self::counts::ForecastCounts;
 pub(crate) use self::obstacle::Obstacle;
 pub(crate) use self::views::RequestOutcome;
 use super::decision::{FleetState, RenewalDecision, RenewalSubject, decide};
-use crate::servers::record::{ReprovisionRequest, ServerRecord};
+use crate::servers::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
+
+/// How long a server that has come into service gets no advice about checks that have not run yet.
+const NEW_FOR: Duration = Duration::from_mins(1);
 
 /// Everything that operators are told about the renewal of one server.
 pub(crate) struct Assessment<'a> {
@@ -32,6 +38,8 @@ pub(crate) struct Assessment<'a> {
     /// The expiry of the server's provisioning.jwt is unknown, so the server may be unable to return to provisioning
     /// mode. It is therefore only renewed at an operator's request.
     pub needs_request: bool,
+    /// The server was provisioned moments ago, so its first checks are still to come.
+    pub is_new: bool,
 }
 
 impl<'a> Assessment<'a> {
@@ -75,6 +83,8 @@ impl TrackerState {
             out_of_service: self.why_out_of_service(record, now),
             needs_request: schedule.renews_automatically()
                 && record.credential.provisioning_jwt_expires.is_none(),
+            is_new: record.phase() == RecordPhase::Restarting
+                || (record.phase() == RecordPhase::Serving && now.since(record.phase_since) < NEW_FOR),
         }
     }
 

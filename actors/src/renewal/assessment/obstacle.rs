@@ -124,7 +124,26 @@ impl Obstacle<'_> {
             Self::WouldShutDown => {
                 format!("correct the rules or their lookup table; for details, run: quartermaster diff {host}")
             }
-            _ => format!("correct the cause, then run: quartermaster reprovision {host} --reason corrected"),
+            Self::ProvisioningJwtUnknown => format!("quartermaster reprovision {host} --reason unknown-expiry"),
+            Self::NotExtended => format!(
+                "correct the validity period of new credentials, then run: quartermaster reprovision {host} \
+                 --reason corrected"
+            ),
+            Self::NotMonitored(_) => "to monitor that network, see docs/networks.md".to_owned(),
+            Self::LockedOut { .. } => "return the server to provisioning mode, see docs/rescue.md".to_owned(),
+            _ => format!(
+                "correct the error of its last attempt, then run: quartermaster reprovision {host} --reason corrected"
+            ),
+        }
+    }
+
+    /// The message about this server, with the command if only a reprovision request ends the obstacle.
+    pub(crate) fn message_for(self, host: &Identity) -> String {
+        match self {
+            Self::ProvisioningJwtUnknown | Self::NotExtended | Self::WouldShutDown => {
+                format!("{self}: `quartermaster reprovision {host} --reason REASON`")
+            }
+            _ => self.to_string(),
         }
     }
 }
@@ -142,8 +161,7 @@ impl fmt::Display for Obstacle<'_> {
                 renewal is due"
             }
             Self::ProvisioningJwtUnknown => {
-                "the expiry of the server's provisioning.jwt is unknown; run \
-                 `quartermaster reprovision NAME --reason REASON` once"
+                "the expiry of the server's provisioning.jwt is unknown; reprovision the server once"
             }
             Self::SignerEndsFirst => {
                 "a new token would not last longer than the current one; check the expiry of `jwt_signing_token`, \
@@ -155,11 +173,10 @@ impl fmt::Display for Obstacle<'_> {
             }
             Self::NotExtended => {
                 "the last renewal did not extend the server's credentials; correct the validity period that they \
-                 are issued with, then run `quartermaster reprovision NAME --reason REASON`"
+                 are issued with, then reprovision the server"
             }
             Self::WouldShutDown => {
-                "the rules would shut the server down; if that is intended, run \
-                 `quartermaster reprovision NAME --reason REASON` with its exact name"
+                "the rules would shut the server down; if that is intended, reprovision it by its exact name"
             }
             Self::DiffIsKnownBad => {
                 "renewal is stopped, and other servers failed with the configuration change that this server would \
@@ -195,7 +212,7 @@ impl fmt::Display for Obstacle<'_> {
                 let credential = if has_token { "token" } else { "certificate" };
                 return write!(
                     f,
-                    "the server's {credential} expired while it was offline, so it cannot reconnect"
+                    "the server's {credential} expired while it was not responding, so it cannot reconnect"
                 );
             }
         };

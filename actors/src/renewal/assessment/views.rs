@@ -18,8 +18,7 @@ use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest};
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
-const PREFLIGHT_FAILS: &str = "the preflight check failed, so the request waits until the cause is fixed; use \
-    --force to override";
+const PREFLIGHT_FAILS: &str = "the preflight check fails; use --force to override it";
 const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 
 /// What `reprovision` does with a server.
@@ -54,13 +53,27 @@ impl<'a> Assessment<'a> {
     /// For `host`: all conditions, each with the age of the server's data on which it is based.
     pub(crate) fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
         let view = |condition: &Condition<'_>| {
-            let mut view = condition.view(host);
+            let mut view = self.condition_view(condition, host);
             if let Some((data, at)) = self.checked_data(condition) {
                 view.detail = format!("{}; according to {data} as of {}", view.detail, at.date());
             }
             view
         };
         self.conditions.iter().map(view).collect()
+    }
+
+    /// A condition as operators see it. It has no fix while a new server only waits for its first checks.
+    pub(super) fn condition_view(&self, condition: &Condition<'_>, host: &Identity) -> RenewalCondition {
+        let awaits_check = match condition.state {
+            ConditionState::Unknown(UnknownReason::NotAsked) => true,
+            ConditionState::Unknown(_) => {
+                condition.kind == Kind::LastAttempt || self.server.preflight.is_none()
+            }
+            ConditionState::Met(_) | ConditionState::Blocked(_) => false,
+        };
+
+        let view = condition.view(host);
+        if self.is_new && awaits_check { RenewalCondition { fix: String::new(), ..view } } else { view }
     }
 
     /// The name and the time of the server's data on which a condition is based. That data may be much older than the
@@ -293,7 +306,8 @@ impl<'a> UnknownReason<'a> {
                 "restore the server's provisioning.jwt and restart Choria on it, then run: quartermaster diff {host}"
             }
             Self::DidNotAgree => {
-                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
+                "check the server's action policy and provisioning.jwt, then run: quartermaster reprovision {host} \
+                 --reason corrected"
             }
             Self::NotObserved => not_observed(kind).1,
         };

@@ -170,6 +170,10 @@ impl Queue {
         priorities.into_iter().filter_map(|priority| self.waiting.get(&self.first(priority)?))
     }
 
+    pub(super) fn not_urgent(&self) -> impl Iterator<Item = &Identity> {
+        self.waiting.range(QueuePosition(Priority::Answered, 0)..).map(|(_, identity)| identity)
+    }
+
     fn first(&self, priority: Priority) -> Option<QueuePosition> {
         self.waiting
             .range(QueuePosition(priority, 0)..=QueuePosition(priority, u64::MAX))

@@ -85,6 +85,23 @@ impl Roster {
         }
     }
 
+    /// Handles the queued servers that have stopped answering discovery, except those that are out of service or
+    /// have unfinished work. Returns whether there were any.
+    pub(crate) fn drop_vanished_from_queue(&mut self, now: Instant) -> bool {
+        let has_vanished = |identity: &&Identity| {
+            self.hosts.get(*identity).is_some_and(|entry| {
+                now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval
+                    && !entry.has_steps_due()
+            })
+        };
+        let vanished: Vec<_> = self.queue.not_urgent().filter(has_vanished).cloned().collect();
+
+        for identity in &vanished {
+            self.handle_vanished(identity, now);
+        }
+        !vanished.is_empty()
+    }
+
     /// Handles a server that has disappeared.
     ///
     /// If an earlier attempt may have configured the server, and the server was seen within `UNFINISHED_GRACE`, it is

@@ -172,7 +172,7 @@ impl ServerStore {
                     .filter(|_| !record.is_unmonitored())
                     .map(|due| in_window(due).0),
                 stranded: record.is_stuck_out_of_service(now.seconds()),
-                problem: state.assess(host, record, now).problem().map(|problem| problem.to_string()),
+                problem: state.assess(host, record, now).problem().map(|problem| problem.message_for(host)),
             }
         });
 

@@ -259,7 +259,7 @@ fn renewal_stops_long_before_the_limit_if_servers_do_not_return() {
         let calls = site.world().calls.len();
         assert_eq!((calls, site.is_paused()), (5, false), "only renewal stops, after `canary` servers");
         assert!(site.tracker().view().renewal_held.unwrap().contains("5 servers failed"));
-        assert!(site.tracker().store.cancel_requests());
+        assert!(site.tracker().store.cancel_requests() > 0);
         assert_eq!(site.tracker().view().requested, 0);
     });
 }

@@ -1,0 +1,75 @@
+//! The headline of the health summary: the root cause or, if there is none, what is known to work.
+//!
+//! Its counts never overlap. It has one count of the servers that need attention, which includes all of them, and
+//! names only the first of several notes. The list of problems has the details.
+
+use quartermaster_common::text::counted;
+
+use super::servers::ServerFigures;
+use super::{HealthProblem, ProblemKind, ProblemLevel, by_number, distinct, readiness, servers};
+
+/// `problems` must be sorted.
+pub(super) fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
+    let parts = match problems.first() {
+        Some(root) if root.level == ProblemLevel::Bad => unhealthy(root, problems, figures),
+        Some(root) if root.level == ProblemLevel::Unproven => {
+            [root.summary.clone()].into_iter().chain(notes(problems, figures)).collect()
+        }
+        _ => [readiness::summary(figures, problems)].into_iter().chain(notes(problems, figures)).collect(),
+    };
+
+    match parts.split_first() {
+        Some((start, rest)) if !rest.is_empty() => format!("{start}; {}", rest.join(", ")),
+        _ => parts.concat(),
+    }
+}
+
+/// Such as `2 of 9 servers need attention`.
+pub(super) fn attention(count: usize, figures: &ServerFigures<'_>) -> String {
+    let need = by_number(count, "needs", "need");
+    format!("{count} of {} {need} attention", servers(figures.server_count().max(count)))
+}
+
+fn unhealthy(root: &HealthProblem, problems: &[HealthProblem], figures: &ServerFigures<'_>) -> Vec<String> {
+    let count = figures.count_needing_attention(problems);
+    let mut parts = match root.affected {
+        // The root cause would be a second count, so each kind of problem is named without one.
+        Some(affected) if affected.hosts < count => {
+            vec![format!("{} ({})", attention(count, figures), labels(problems, figures).join(", "))]
+        }
+        None if count > 0 => vec![root.summary.clone(), attention(count, figures)],
+        _ => vec![root.summary.clone()],
+    };
+
+    // A stop of renewal lasts until the operator acts, even after its cause is fixed.
+    if root.kind != ProblemKind::Renewal && figures.any_forecast(|forecast| forecast.is_stopped) {
+        parts.push("renewal is stopped".to_owned());
+    }
+    parts.extend(shutdowns(figures));
+    parts
+}
+
+/// What is wrong with the servers that need attention, in the order of the problems.
+fn labels(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> Vec<&'static str> {
+    let bad = problems.iter().filter(|problem| problem.level == ProblemLevel::Bad);
+    let labels = bad.filter_map(|problem| Some(problem.affected?.label));
+    distinct(labels.chain(figures.failure_labels()))
+}
+
+/// The first note, and the number of the others.
+fn notes(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> Vec<String> {
+    let notes = problems.iter().filter(|problem| problem.level == ProblemLevel::Note);
+    let summaries = distinct(notes.map(|note| note.summary.clone()));
+
+    let mut named = distinct(summaries.first().cloned().into_iter().chain(shutdowns(figures)));
+    let others = summaries.len().saturating_sub(named.len());
+    if others > 0 {
+        named.push(format!("and {}", counted(others, "more note", "more notes")));
+    }
+    named
+}
+
+/// Shutdowns are in every headline, because they would otherwise continue unnoticed.
+fn shutdowns(figures: &ServerFigures<'_>) -> Option<String> {
+    figures.shut_down().map(|problem| problem.summary)
+}
