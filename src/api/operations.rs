@@ -543,6 +543,9 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
         _ if !is_retried => format!("{name} was not retried"),
         Some(HostState::Waiting) => format!("{name} is already queued for an attempt"),
         Some(HostState::Provisioning) => format!("{name} is already being provisioned"),
+        Some(HostState::Unconfirmed) => {
+            format!("{name} is queued for a new attempt, which only works if it is in provisioning mode")
+        }
         _ => format!("{name} is queued for a new attempt"),
     };
     Ok(ChangeEffect { warning, ..is_retried.into() }.saying(text))

@@ -10,6 +10,7 @@ mod tests;
 pub(crate) mod check;
 pub(crate) mod control;
 mod helper;
+mod interrupt;
 mod moved;
 mod provider;
 mod steps;

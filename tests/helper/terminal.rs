@@ -27,7 +27,8 @@ fn question_on_the_terminal_fails_at_once() {
 fn helper_that_cannot_start_in_the_service_fails_here_too() {
     let site = HelperFolder::script("", "");
 
-    for (script, error) in [("#!/absent\n", "`/absent` does not exist"), ("echo '{}'\n", "#!")] {
+    for (script, error) in [("#!/absent\n", "`/absent` does not exist"), ("echo '{}'\n", "Exec format error")]
+    {
         write_program(&site.path("my helper"), script);
         let shown = shown(&site);
         assert!(shown.contains(error), "{shown}");

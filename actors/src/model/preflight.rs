@@ -379,7 +379,7 @@ impl PreflightReason {
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown => {
-                "if the server's facts exceed the size limit, reduce them first; the next renewal stores them, or \
+                "the next renewal stores the facts, up to their size limit; \
                  to do that now, run: quartermaster reprovision {host} --reason check"
             }
             Self::RouteUnknown => {

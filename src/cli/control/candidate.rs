@@ -125,7 +125,13 @@ impl Candidate {
 
         let recorder = Recorder::new(&config.site)?;
         let run_state = watch::Sender::new(RunState::working()).subscribe();
-        let mut parts = HelperParts::new(runs, run_state, recorder, Orphans::unadopted());
+        let orphans = Orphans::unadopted();
+        if let Err(error) = crate::cli::interrupt::kill_on_interrupt(&orphans) {
+            quartermaster_common::cli::out::say(&format!(
+                "warning: Ctrl-C would leave helpers running: {error}\n"
+            ));
+        }
+        let mut parts = HelperParts::new(runs, run_state, recorder, orphans);
 
         let is_provider = protocol == HelperProtocol::Provider;
         let provider = is_provider.then(|| start_provider(&config, program, arguments));

@@ -155,7 +155,8 @@ fn final_summary(end: &ReprovisionProgress, total: usize) -> String {
 fn write_left_out(text: &mut String, groups: &[LeftOut], what: &str) {
     for LeftOut { reason, hosts, examples, is_queued } in groups {
         let what = if *is_queued { "blocked for now" } else { what };
-        let _ = write!(text, "\n  {} {what}, such as {}: {reason}", servers(*hosts), examples.join(", "));
+        let more = if *hosts > examples.len() { ", …" } else { "" };
+        let _ = write!(text, "\n  {} {what} ({}{more}): {reason}", servers(*hosts), examples.join(", "));
     }
 }
 

@@ -245,6 +245,7 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Like in the daemon, terminate processes that the helper leaves behind.
             let orphans = Orphans::adopt()?;
+            super::interrupt::kill_on_interrupt(&orphans)?;
             let reply = runtime.block_on(execute_once(&settings, &orphans, &input, &mut report));
             orphans.sweep();
             reply

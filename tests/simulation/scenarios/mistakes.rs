@@ -369,6 +369,7 @@ fn commands_during_a_stop_say_what_is_queued() {
         let site = &locations.site;
         locations.set_broker(MISSPELT);
         site.order("reprovision lon*").await;
+        until(ALL_DUE, "the stop", async || locations.hold().await.starts_with(STOPPED)).await;
         locations.stops_at(MAX_FAILURES).await;
         locations.set_broker(BROKER);
         assert!(site.order("reprovision --cancel").await.contains(": 3 requests canceled"));

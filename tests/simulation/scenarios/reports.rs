@@ -99,7 +99,8 @@ fn server_with_two_problems_counts_once() {
         until_equal(SOON, "the headline", blocked.to_owned(), async || headline(&site).await).await;
 
         // Duplicates of web1, which cannot be renewed either, and of web2.
-        let _duplicates = site.servers("web", 2).await;
+        let _duplicates = site.servers_with("web", 2, |settings| settings.seed = 2).await;
+        site.order("discover").await;
         site.counts(0, "retrying", 2).await;
         sleep(Duration::from_secs(2)).await;
         assert_eq!(

@@ -202,11 +202,7 @@ impl fmt::Display for Obstacle<'_> {
                 return write!(f, "the server was rolled back instead of renewed: {cause}");
             }
             Self::OutOfService(why) => {
-                return write!(
-                    f,
-                    "the server has been out of service since it was last configured or sent a \
-                    reprovision request: {why}"
-                );
+                return write!(f, "the server is out of service: {why}");
             }
             Self::LockedOut { has_token } => {
                 let credential = if has_token { "token" } else { "certificate" };
