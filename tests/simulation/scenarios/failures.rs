@@ -56,10 +56,10 @@ fn rules_are_the_helper_only_for_programs() {
         site.counts(0, "retrying", 1).await;
         site.counts(0, "deferred", 1).await;
 
-        for name in [WEB1, "db1.example.net"] {
+        for (name, mention) in [(WEB1, "the rules"), ("db1.example.net", "rules: answered")] {
             let text = site.command(&format!("host {name}")).await.out;
             let prose = text.replace("quartermaster helper test", "").replace("#helper", "");
-            assert!(prose.contains("the rules") && !prose.contains("helper"), "{text}");
+            assert!(prose.contains(mention) && !prose.contains("helper"), "{text}");
         }
         for cause in ["helper", "rules"] {
             let found = site.ask(0, "hosts", json!({"cause": cause})).await;
