@@ -11,6 +11,7 @@ mod backup;
 pub(crate) mod check;
 pub(crate) mod control;
 mod helper;
+mod interrupt;
 mod moved;
 mod provider;
 mod steps;

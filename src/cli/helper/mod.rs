@@ -266,6 +266,7 @@ fn test(args: &HelperTestArgs, subject: &TestSubject) -> Result<HelperReport, Te
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Like in the daemon, terminate processes that the helper leaves behind.
             let orphans = Orphans::adopt()?;
+            super::interrupt::kill_on_interrupt(&orphans)?;
             let reply = runtime.block_on(execute_once(&settings, &orphans, &input, &mut report));
             orphans.sweep();
             reply

@@ -166,6 +166,7 @@ impl FakeDesk {
         let StatusReport { instance, run_state, .. } = api.status();
         let operation = operation.name.to_owned();
         let report = ChangeReport {
+            effect: None,
             invited,
             forgotten: None,
             would_forget: preview.clone(),
