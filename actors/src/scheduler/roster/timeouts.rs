@@ -90,7 +90,7 @@ impl Roster {
     pub(crate) fn drop_vanished_from_queue(&mut self, now: Instant) -> bool {
         let has_vanished = |identity: &&Identity| {
             self.hosts.get(*identity).is_some_and(|entry| {
-                now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval
+                now.saturating_duration_since(entry.last_present()) >= 2 * self.settings.interval
                     && !entry.has_steps_due()
             })
         };
