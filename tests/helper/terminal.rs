@@ -29,7 +29,7 @@ fn helper_that_cannot_start_in_the_service_fails_here_too() {
 
     for (script, error) in [("#!/absent\n", "`/absent` does not exist"), ("echo '{}'\n", "Exec format error")]
     {
-        write_program(&site.path("my helper"), script);
+        write_program(site.path("my helper"), script);
         let shown = shown(&site);
         assert!(shown.contains(error), "{shown}");
     }

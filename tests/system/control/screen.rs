@@ -112,7 +112,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     assert!(paused.starts_with("✗ provisioning is paused: maintenance; 9 of 14"), "{paused}");
     let fix = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;
     assert_eq!(run(&site, fix).await.code, Some(0));
-    assert!(shown(&site, "status", 160).starts_with("✗ the helper failed for 4 servers; 9 of 14"));
+    assert!(shown(&site, "status", 160).starts_with("✗ 9 of 14 servers need attention"));
 
     let (_, runbook) = process.get("/runbook").unwrap();
     for reason in quartermaster_actors::model::FailureReason::ALL {
