@@ -377,7 +377,7 @@ groups:
           severity: critical
         annotations:
           summary: 'Servers managed by {{ $labels.instance }} are out of service'
-          description: 'Their credentials have expired, or they did not come back after being provisioned or reprovisioned. `quartermaster status` shows the cause and the fix.'
+          description: '`quartermaster status` shows what was observed for these servers, and the fix.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
       # `quartermaster status` shows the cause, such as a lost connection, a sealed Vault, or an expired signing token
       # or CA. Test your fix with `quartermaster check --connect`.

@@ -884,7 +884,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'Servers managed by prov1 are out of service'
-              description: 'Their credentials have expired, or they did not come back after being provisioned or reprovisioned. `quartermaster status` shows the cause and the fix.'
+              description: '`quartermaster status` shows what was observed for these servers, and the fix.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
   - interval: 1m
     input_series:

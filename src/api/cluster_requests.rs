@@ -165,8 +165,8 @@ impl ClusterRequest {
         }
     }
 
-    /// Only one instance reprovisions servers. If that is another instance, the response is its report, or else has
-    /// its error as a warning.
+    /// Only one instance reprovisions servers. If that is another instance, the response is its report or its
+    /// refusal of the input. Its other errors become a warning.
     async fn reprovision(&self) -> Result<ChangeReport, ApiError> {
         let mut own: ChangeReport = self.own_response().await?;
         let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
@@ -174,8 +174,10 @@ impl ClusterRequest {
             return Ok(own);
         }
 
+        let mut refusal = None;
         for reply in self.peers.ask_all(self.operation.name, &self.fields, true).await {
             if let Err(error) = &reply.body {
+                refusal = refusal.or_else(|| error.as_bad_input());
                 own.warning = Some(format!("{}: {}", reply.instance, error.message));
             } else if let Some(other) = self.read::<ChangeReport>(&reply)
                 && other.reprovision.is_some()
@@ -185,7 +187,7 @@ impl ClusterRequest {
         }
 
         own.warning = own.warning.or_else(|| self.peers.warning());
-        Ok(own)
+        refusal.map_or(Ok(own), Err)
     }
 
     /// Makes a change on every instance that knows the servers. Each instance writes its own audit record.

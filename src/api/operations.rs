@@ -589,7 +589,10 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
         Some(HostState::Waiting) => format!("{name} is already queued for an attempt"),
         Some(HostState::Provisioning) => format!("{name} is already being provisioned"),
         Some(HostState::Unconfirmed) => {
-            format!("{name} is queued for a new attempt, which only works if it is in provisioning mode")
+            format!(
+                "{name} is queued for a new attempt, but has not answered since its restart. The attempt needs it in \
+                 provisioning mode: if it is locked out, delete its server.conf and restart Choria on it"
+            )
         }
         _ => format!("{name} is queued for a new attempt"),
     };

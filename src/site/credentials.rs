@@ -351,7 +351,7 @@ impl Site {
         // The token differs although this command has not replaced it, so it was edited by hand.
         if claims.is_some() && !has_token && !is_token_replaced {
             let note = "Warning: the token in provisioner.yaml or its `token_file` differs from the token in the servers' \
-                 provisioning.jwt. The servers can't be renewed unless `previous_token` is set to their token. \
+                 provisioning.jwt. The servers can't be renewed unless `previous_token_file` has their token. \
                  Revert your edit, and use `quartermaster rotate token` to change the token.";
             self.notes.push(note.to_owned());
         }

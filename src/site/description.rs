@@ -244,7 +244,8 @@ impl Description {
     }
 
     /// Parses site.yaml on top of this description. A key that the text lacks keeps its value, because its line may
-    /// have been deleted by accident.
+    /// have been deleted by accident. `networks` is the exception: reverting the first `site add network` deletes its
+    /// line, and removing a network has a check of its own.
     pub(super) fn with_edits(&self, text: &str) -> Result<Self, DocumentError> {
         let document = yaml::parse(text).map_err(|source| DocumentError::Syntax { source })?;
         if let Some(second) = document.second {
@@ -260,7 +261,7 @@ impl Description {
             return Err(DocumentError::NotAMap);
         };
 
-        let mut description = self.clone();
+        let mut description = Self { networks: BTreeMap::new(), ..self.clone() };
         let mut seen = BTreeSet::new();
         for (key, node) in &entries {
             let line = key.place.line;

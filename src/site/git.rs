@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::merge::yaml;
+use super::merge::{settings, yaml};
 use super::state::STATE;
 use super::{DESCRIPTION, Site, SiteError};
 use crate::config::PROVISIONER_YAML;
@@ -16,6 +16,12 @@ pub(super) const GITIGNORE: &str = ".gitignore";
 pub(super) const TOKEN_FILE: &str = "provisioning.token";
 pub(super) const PREVIOUS_TOKEN_FILE: &str = "previous.token";
 pub(super) const PASSWORD_FILE: &str = "broker.password";
+
+/// The keys of provisioner.yaml that have a `*_file` form, as JSON pointers, and those below each provider.
+const SECRET_KEYS: [&str; 4] =
+    ["/token", "/previous_token", "/broker_provisioning_password", "/control/password"];
+const PROVIDER_SECRET_KEYS: [&str; 2] = ["/config", "/env/set"];
+const CHORIA_SECRET_KEY: &str = "plugin.nats.pass";
 
 const ALLOW_LIST: &str = "\
 # This directory contains keys and passwords, so git ignores every file that is not listed here. See docs/git.md.
@@ -51,9 +57,18 @@ impl Site {
     }
 
     /// Stages the `.gitignore` of a new site, or one that the operator asks for. After that, the file is the operator's.
-    pub(super) fn add_gitignore(&mut self) {
+    pub(super) fn add_gitignore(&mut self) -> Result<(), SiteError> {
         if !self.asks_for_gitignore() {
-            return;
+            return Ok(());
+        }
+
+        let inline = self.inline_secrets()?;
+        if !inline.is_empty() && !self.is_forced {
+            return Err(SiteError::Refused(format!(
+                "nothing was written, because git would commit the values of {}. Move each to a file, as described \
+                 in docs/git.md, or add --force if none of them is secret",
+                inline.join(", ")
+            )));
         }
 
         if self.files.path(GITIGNORE).symlink_metadata().is_err() {
@@ -63,6 +78,26 @@ impl Site {
                  get one that ignores them, remove yours and run `quartermaster site apply --missing .gitignore`.";
             self.notes.push(note.to_owned());
         }
+        Ok(())
+    }
+
+    /// The keys of the staged provisioner.yaml and choria.cfg whose values may be secrets.
+    pub(super) fn inline_secrets(&self) -> Result<Vec<String>, SiteError> {
+        let values =
+            self.files.get(PROVISIONER_YAML)?.and_then(|text| yaml::values(&text).ok()).unwrap_or_default();
+        let providers = values.get("providers").and_then(|providers| providers.as_object());
+        let of_providers = providers
+            .into_iter()
+            .flatten()
+            .flat_map(|(name, _)| PROVIDER_SECRET_KEYS.map(|key| format!("/providers/{name}{key}")));
+
+        let pointers = SECRET_KEYS.map(str::to_owned).into_iter().chain(of_providers);
+        let set = pointers.filter(|pointer| values.pointer(pointer).is_some_and(|value| !value.is_null()));
+        let mut keys: Vec<_> = set.map(|pointer| pointer.trim_start_matches('/').replace('/', ".")).collect();
+
+        let choria_cfg = self.files.get("provisioner/choria.cfg")?.unwrap_or_default();
+        keys.extend(settings::value(&choria_cfg, CHORIA_SECRET_KEY).map(|_| CHORIA_SECRET_KEY.to_owned()));
+        Ok(keys)
     }
 
     /// Whether an edit makes the instances read the provisioning token from elsewhere than the site's file.

@@ -44,7 +44,7 @@ impl Site {
         self.update_credentials()?;
         let merged = self.update_generated()?;
         self.refuse_brokers_of_declared_networks()?;
-        self.add_gitignore();
+        self.add_gitignore()?;
 
         // A new service starts with the files that were just generated. An existing record stays as it is.
         if self.description.service {

@@ -378,7 +378,7 @@ pub(crate) enum Departure {
         "the server would move to the network `{0}`, which is not monitored; if that is intended, use `reprovision --force`"
     )]
     Unmonitored(NetworkName),
-    #[error("no declared network and no confirmed server has the broker {}; {}", .0, how_to_declare(.0))]
+    #[error("the new configuration names an unknown broker, {}; {}", .0, how_to_declare(.0))]
     UnknownBrokers(String),
     #[error(
         "no confirmed server finds its brokers through the SRV domain {domain}; correct `{SRV_DOMAIN}` if it is wrong, or \

@@ -379,8 +379,8 @@ impl PreflightReason {
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown => {
-                "the next renewal stores the facts, up to their size limit; \
-                 to do that now, run: quartermaster reprovision {host} --reason check"
+                "no action is needed, because each server's next renewal stores its facts, up to their size limit. \
+                 To do that now for one server, run: quartermaster reprovision {host} --reason check"
             }
             Self::RouteUnknown => {
                 "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} \

@@ -100,8 +100,8 @@ fn redact_word(spaced: &str) -> [&str; 2] {
 /// Where a string begins that is assigned to a secret's name, or compared with one, as in `token := "…"`.
 fn assigned_secret(line: &str) -> Option<usize> {
     line.match_indices(['"', '`']).map(|(at, _)| at).find(|at| {
-        let before = line.split_at(*at).0.trim_end();
-        let operand = before.trim_end_matches(['=', ':', '!']);
+        let before = line.split_at(*at).0.trim_end_matches(|c: char| c.is_whitespace() || "[{(".contains(c));
+        let operand = before.strip_suffix(" in").unwrap_or_else(|| before.trim_end_matches(['=', ':', '!']));
         operand.len() < before.len() && operand.split_whitespace().next_back().is_some_and(is_secret_name)
     })
 }
@@ -156,6 +156,8 @@ mod tests {
             ("allow\t*\t*\tpassword=s3\t*\n", "allow\t*\t*\t[redacted]\t*\n"),
             ("  api_token := \"s3 s3\"\n}", "  api_token := [redacted]\n}"),
             ("{\"user\": \"ann\", \"secret\": \"s3\"}", "{\"user\": \"ann\", \"secret\": [redacted]"),
+            ("api_tokens := [\"s3\"]", "api_tokens := [[redacted]"),
+            ("input.token in { \"s3\" }", "input.token in { [redacted]"),
             ("url := \"https://ann:s3@example.net\"", "url := [redacted]"),
             (
                 "a\n`-----BEGIN PRIVATE KEY-----\ns3\n-----END PRIVATE KEY-----`\nb",

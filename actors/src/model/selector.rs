@@ -51,7 +51,7 @@ pub enum InvalidSelector {
          `!=`"
     )]
     Syntax(String),
-    #[error("`{0}` joins several selectors with a comma: give each selector separately")]
+    #[error("`{0}` joins several selectors: give each selector separately")]
     Joined(String),
     #[error("a request can have at most {MAX_SELECTORS} selectors of {MAX_SELECTOR_BYTES} bytes each")]
     TooLarge,
@@ -80,8 +80,9 @@ impl FromStr for Selector {
             .filter(|selector| !selector.value.starts_with('=') && !text.contains(char::is_control))
             .ok_or_else(|| InvalidSelector::Syntax(quoted()))?;
 
-        // kubectl joins selectors with commas. Taken as one value after `!=`, they would match every server.
-        if selector.value.split(',').skip(1).any(|rest| split_selector(rest).is_some()) {
+        // kubectl joins selectors with commas, and the web UI with spaces. Taken as one value after `!=`, they would
+        // match every server.
+        if selector.value.split([',', ' ']).skip(1).any(|rest| split_selector(rest).is_some()) {
             return Err(InvalidSelector::Joined(quoted()));
         }
         Ok(selector)
@@ -180,7 +181,7 @@ pub enum SelectionError {
     #[error("there is no network `{name}`; the networks are: {}", known.join(", "))]
     UnknownNetwork { name: String, known: Vec<String> },
     #[error(
-        "no server has the label `{0}`, so `!=` would select all of them; `quartermaster host NAME` shows a \
+        "no server has the label `{0}`, so this selector would select all of them; `quartermaster host NAME` shows a \
          server's labels"
     )]
     UnknownLabel(String),
@@ -226,7 +227,7 @@ mod tests {
         {
             assert!(matches!(selectors(&[text]), Err(InvalidSelector::Syntax(_))), "{text}");
         }
-        for text in ["row.role!=db,network=east", "network=east, label.a!=b"] {
+        for text in ["row.role!=db,network=east", "network=east, label.a!=b", "row.role!=db network=east"] {
             assert!(matches!(selectors(&[text]), Err(InvalidSelector::Joined(_))), "{text}");
         }
         assert_eq!(selectors(&["network=a"; 17]), Err(InvalidSelector::TooLarge));

@@ -88,8 +88,10 @@ impl CredentialsView {
         let hosts = self.token_unknown;
         let servers_are = counted(hosts, "server is", "servers are");
         let their = if hosts == 1 { "its" } else { "their" };
-        let text =
-            format!("{servers_are} not renewed, because this instance has not seen {their} provisioning.jwt");
+        let text = format!(
+            "{servers_are} excluded from automatic renewal until reprovisioned once, because it is unknown whether \
+             {their} provisioning.jwt is still valid"
+        );
         (hosts > 0).then_some(UnknownExpiry { hosts, text })
     }
 }

@@ -37,6 +37,15 @@ pub(crate) struct ErrorBody {
     pub at: Option<String>,
 }
 
+impl ErrorBody {
+    /// Another instance's refusal of the input, as an error of this instance.
+    pub(crate) fn as_bad_input(&self) -> Option<ApiError> {
+        let at = self.at.clone()?;
+        let what = self.message.strip_prefix(&format!("{at}: ")).unwrap_or(&self.message).to_owned();
+        Some(ApiError::BadInput { at, what })
+    }
+}
+
 impl From<&ApiError> for ErrorBody {
     fn from(error: &ApiError) -> Self {
         Self {

@@ -32,17 +32,21 @@ pub(super) fn attention(count: usize, figures: &ServerFigures<'_>) -> String {
 
 fn unhealthy(root: &HealthProblem, problems: &[HealthProblem], figures: &ServerFigures<'_>) -> Vec<String> {
     let count = figures.count_needing_attention(problems);
+    let is_stopped = figures.any_forecast(|forecast| forecast.is_stopped);
     let mut parts = match root.affected {
         // The root cause would be a second count, so each kind of problem is named without one.
         Some(affected) if affected.hosts < count => {
             vec![format!("{} ({})", attention(count, figures), labels(problems, figures).join(", "))]
+        }
+        None if count > 0 && root.kind == ProblemKind::Renewal && is_stopped => {
+            vec!["renewal is stopped".to_owned(), attention(count, figures)]
         }
         None if count > 0 => vec![root.summary.clone(), attention(count, figures)],
         _ => vec![root.summary.clone()],
     };
 
     // A stop of renewal lasts until the operator acts, even after its cause is fixed.
-    if root.kind != ProblemKind::Renewal && figures.any_forecast(|forecast| forecast.is_stopped) {
+    if root.kind != ProblemKind::Renewal && is_stopped {
         parts.push("renewal is stopped".to_owned());
     }
     parts.extend(shutdowns(figures));

@@ -106,7 +106,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
     let mut gaps = Vec::new();
     for group in unknown {
         let text =
-            format!("renewal readiness is unknown for {}: {}", servers(group.hosts), group.preflight.detail);
+            format!("renewal readiness is unknown for {} ({})", servers(group.hosts), group.preflight.detail);
         let reason = group.preflight.reason.map(PreflightReason::name);
         gaps.push(
             HealthProblem::note(ProblemKind::Unknown, &summary).reason(reason).text(text).fix(group.fix),

@@ -481,7 +481,7 @@ impl<'a> ServerFigures<'a> {
             let problem =
                 HealthProblem::bad(ProblemKind::Stranded, summary).affecting(missing, OUT_OF_SERVICE);
             problems.push(
-                problem.fix(format!("to list the servers that are out of service, run: {LIST_EXPIRED}")),
+                problem.fix(format!("the filter for expired credentials also lists these servers, so to see them, run: {LIST_EXPIRED}")),
             );
         }
 

@@ -143,7 +143,7 @@ pub(super) fn write_machine(out: &mut String, host: &HostView, is_removed: bool)
 
     let _ = match &machine.key {
         Some(key) => writeln!(out, "  the name is bound to the host key {key}"),
-        None => writeln!(out, "  the name is not bound to a host key"),
+        None => writeln!(out, "  no SSH host key is recorded for this name yet"),
     };
     if !machine.labels.is_empty() {
         let _ = writeln!(out, "  labels: {}", format_labels(&machine.labels));

@@ -90,6 +90,12 @@ fn why_cannot_rotate(site: &Site, kind: KeyKind) -> Result<Option<&'static str>,
         KeyKind::Token if site.has_foreign_token_source()? => {
             Some("`token_file` in provisioner.yaml does not name provisioning.token")
         }
+        KeyKind::Token
+            if site.has_secret_files()
+                && site.inline_secrets()?.iter().any(|key| key == "previous_token") =>
+        {
+            Some("provisioner.yaml already sets `previous_token`")
+        }
         KeyKind::Signer | KeyKind::Ca if description.vault.is_some() => Some("the signing key is in Vault"),
         KeyKind::Ca if description.joined => Some("the CA and the brokers were not set up by `init`"),
         KeyKind::Signer if description.certificates && !site.authority()?.0.may_delegate() => {

@@ -39,6 +39,10 @@ fn action(button: Button) -> Html {
 /// The outcome of a change that has succeeded.
 pub(in crate::web) fn done(button: Button, report: &ChangeReport) -> Html {
     let sentence = match button.place {
+        // What these do depends on the state that they find.
+        ButtonPlace::Host { .. } | ButtonPlace::Paused if let Some(effect) = &report.effect => {
+            Some(effect.as_str())
+        }
         ButtonPlace::Host { done }
         | ButtonPlace::NotServing { done }
         | ButtonPlace::InService { done }
@@ -53,7 +57,7 @@ pub(in crate::web) fn done(button: Button, report: &ChangeReport) -> Html {
         @if !report.changed {
             p.notice.warn role="status" { (action(button)) " had nothing to do, so nothing was changed." }
         } @else if let Some(sentence) = sentence {
-            (receipt(&html! { (sentence) }))
+            (receipt(&with_code(sentence)))
         }
         (warning(report.warning.as_deref()))
         @if let Some(file) = report.invited.as_ref().and_then(|invited| invited.file.as_ref()) {

@@ -186,7 +186,7 @@ const fn state_meaning(state: HostState) -> &'static str {
         HostState::Serving => "in service",
         HostState::Unconfirmed => "did not come back in time",
         HostState::Retrying => "failed, will be retried",
-        HostState::Deferred => "postponed by the rules or helper",
+        HostState::Deferred => "postponed, will be retried",
         HostState::Absent => "not responding for a long time",
         HostState::Pending => "waiting for admission",
         HostState::Failed => "no longer retried",

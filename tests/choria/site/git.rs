@@ -173,6 +173,19 @@ fn earlier_site_moves_its_secrets_on_request() {
 }
 
 #[test]
+fn inline_secrets_are_kept_out_of_git() {
+    let folder = site("");
+    folder.run(&format!(
+        "rm .gitignore; echo 'plugin.nats.pass = s3' >> provisioner/choria.cfg
+         printf '%s\\n' 'previous_token: s3' 'control: {{password: s3}}' 'providers: {{dns: {{config: {{key: s3}}}}}}' >> {CONFIG}"
+    ));
+
+    let keys = "previous_token, control.password, providers.dns.config, plugin.nats.pass.";
+    super::refuses(&folder, "apply --missing .gitignore", keys);
+    has(&fails(&folder, "quartermaster rotate token"), "already sets `previous_token`");
+}
+
+#[test]
 fn earlier_site_rotates_its_token_in_place() {
     let folder = super::adopt::released("tokens");
     let old = folder.run(&format!("sed -n 's/^token: //p' {CONFIG}"));

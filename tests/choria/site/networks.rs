@@ -133,7 +133,7 @@ fn network_stays_if_no_instance_answers() {
     folder.run("quartermaster site add network east --broker e1");
 
     refuses(&folder, "remove network east", "unknown whether servers are in the network east");
-    folder.run("sed -i '/^networks:/s/:.*/: {}/' site.yaml");
+    folder.run("sed -i '/^networks:/d' site.yaml");
     refuses(&folder, "apply", "unknown whether servers are in the network east");
 }
 

@@ -266,7 +266,7 @@ fn ending_signer_refuses_no_first_call() {
         site.start(0).await;
         site.counts(0, "serving", 1).await;
         let said = site.order("reprovision --expiry-unknown --wait").await;
-        assert!(said.contains("reprovisioning would replace all of them"), "{said}");
+        assert!(said.contains("reprovisioning replaces all action policies"), "{said}");
         assert_eq!(fleet.configures(), 2);
 
         site.files.write_signer(900 * DAY);

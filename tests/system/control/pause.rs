@@ -145,7 +145,8 @@ async fn a_pause_survives_the_death_of_the_process_with_who_why_and_since_when()
     instance.answers(&client).await;
     let status = good(&client, "quartermaster.status", json!({})).await;
     assert_eq!((&status["run_state"], &status["ready"]["role"]), (&before, &json!("paused")));
-    assert_eq!(looks(&instance), before_its_death, "{}", instance.log());
+    eventually("it looks during the pause", || looks(&instance) > before_its_death).await;
+    let during_the_pause = looks(&instance);
     good(&client, "quartermaster.resume", by("ann", "a test")).await;
-    eventually("it looks at once", || looks(&instance) > before_its_death).await;
+    eventually("it looks at once", || looks(&instance) > during_the_pause).await;
 }

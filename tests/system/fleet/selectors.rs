@@ -164,6 +164,7 @@ async fn commands_reach_only_the_selected_servers() {
             .await;
         refused(instance, &format!("{command} --select row.rol!=db"), "did you mean `row.role`?").await;
         refused(instance, &format!("{command} --select label.rakc!=a"), "no server has the label").await;
+        refused(instance, &format!("{command} --select label.rakc="), "no server has the label").await;
     }))
     .await;
     for wrong in

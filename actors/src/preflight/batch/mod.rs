@@ -110,10 +110,11 @@ impl CheckedServer<'_> {
         let gets_some = self.reply.as_ref().map(|reply| !reply.action_policies.is_empty());
         match (has_ours, gets_some) {
             (None | Some(false), Some(true)) => warnings
-                .push("the server's current policies are unknown, and reprovisioning would replace all of them".to_owned()),
+                .push("reprovisioning replaces all action policies on the server. Quartermaster has no record of the \
+                       current ones, so any that were added by other means are lost".to_owned()),
             (None, None) => warnings.push(
-                "the server's current policies are unknown, and reprovisioning would replace all of them if the \
-                 new configuration has any policies"
+                "if the new configuration has action policies, reprovisioning replaces all those on the server. \
+                 Quartermaster has no record of the current ones, so any that were added by other means are lost"
                     .to_owned(),
             ),
             _ => {}

@@ -98,8 +98,8 @@ impl Forecaster {
                         return Err(SelectionError::UnknownNetwork { name: selector.value.clone(), known });
                     }
                 }
-                // A server without the label matches `!=`, so a typing mistake would select the whole fleet.
-                SelectorKey::Label(name) if selector.is_negated && !selector.value.is_empty() => {
+                // A server without the label matches `!=VALUE` and an empty `=`, so a typing mistake would select the whole fleet.
+                SelectorKey::Label(name) if selector.is_negated != selector.value.is_empty() => {
                     let hosts = self.store.names(|_| true);
                     if !hosts.iter().any(|host| self.labels_of(host).contains_key(name)) {
                         return Err(SelectionError::UnknownLabel(name.clone()));

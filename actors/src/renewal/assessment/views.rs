@@ -18,7 +18,8 @@ use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest};
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
-const PREFLIGHT_FAILS: &str = "the preflight check fails; use --force to override it";
+const PREFLIGHT_FAILS: &str = "the preflight check predicts that reprovisioning would fail, and \
+    `quartermaster diff` shows why. --force overrides the check, but can lock servers out";
 const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 
 /// What `reprovision` does with a server.

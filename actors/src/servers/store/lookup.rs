@@ -268,6 +268,9 @@ impl ServerStore {
             _ if self.has_unknown_expiry(state, record) => {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }
+            (RecordPhase::Serving, _) if let Some(rescue) = record.rescue() => {
+                return Some(format!("back in service; before that, {}", rescue.cause.note()));
+            }
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
 
