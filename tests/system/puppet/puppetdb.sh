@@ -7,7 +7,7 @@ cd /srv/puppetdb
 
 version=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' | sort -n | tail -n 1)
 rm -rf /etc/postgresql/*
-pg_createcluster "$version" test --port "$1" --locale C.UTF-8 -o listen_addresses=127.0.0.1 -o fsync=off -- --no-sync
+pg_createcluster "$version" test --port "$1" --locale C.UTF-8 -o listen_addresses=localhost -o fsync=off -- --no-sync
 systemctl daemon-reload
 systemctl start "postgresql@$version-test"
 runuser -u postgres -- psql --port "$1" --set ON_ERROR_STOP=1 <<'END'
