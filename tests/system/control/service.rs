@@ -77,6 +77,8 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("retry", named(ann.clone())),
         ("reprovision", json!({"cancel": true, "who": "ann", "why": "a test"})),
         ("diff", json!({"names": ["web*"]})),
+        ("admin_hosts", json!({"select": ["network=default"]})),
+        ("admin_diff", json!({"select": ["label.rack=a"]})),
         ("snapshots", named(json!({}))),
         ("keys", json!({})),
         ("holders", json!({"after": "db1.example.net"})),
