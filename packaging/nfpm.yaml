@@ -30,6 +30,7 @@ contents:
   - {src: target/package/bin/*, dst: /usr/bin/}
   - {src: target/package/packaging/docker/healthcheck, dst: /usr/lib/quartermaster/healthcheck, file_info: {mode: 0755}}
   - {src: target/package/packaging/with-changes, dst: /usr/lib/quartermaster/with-changes, file_info: {mode: 0755}}
+  - {src: target/package/packaging/validators/*, dst: /usr/lib/quartermaster/validators/, file_info: {mode: 0755}}
   - {src: target/package/packaging/preload.py, dst: /usr/lib/quartermaster/preload.py, file_info: {mode: 0755}}
   - {src: target/package/packaging/preload.rb, dst: /usr/lib/quartermaster/preload.rb, file_info: {mode: 0755}}
   - {src: target/package/man/*, dst: /usr/share/man/man1/, packager: deb}

@@ -18,8 +18,8 @@ pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's database. It has the old values of managed keys since 3, replaced files since
 /// 4, and those of removed modules since 5. Since 6, it has unfinished changes. Since 7, it has absent files
 /// and directories, and files that wait for `--restore` or `--keep-files`, which an earlier release would
-/// delete.
-pub(crate) const ENGINE_DATABASE: u64 = 7;
+/// delete. Since 8, it has symbolic links, which an earlier release would restore as regular files.
+pub(crate) const ENGINE_DATABASE: u64 = 8;
 /// The version of the state of a mesh with its own broker, and of its operator's directory. Since 3, the
 /// broker has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;

@@ -68,6 +68,9 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
             "delete if empty, or restore the owner and mode of, the directory"
         }
         (_, Ownership::Directory) => "create or adjust the directory",
+        (FileAction::Delete, Ownership::Link) => "delete the link",
+        (FileAction::Restore, Ownership::Link) => "delete, or restore the original of, the link",
+        (_, Ownership::Link) => "create or replace the link",
         (FileAction::Revert, _) => "restore, if it was a seed file before,",
         (FileAction::Create | FileAction::Write | FileAction::Keep, Ownership::Seed) => {
             "create, unless it exists,"
@@ -86,7 +89,9 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
 
     let mut notes = vec![effect.module];
     notes.extend(effect.attributes.iter().map(String::as_str));
-    if (effect.action, effect.owner_at_runtime) == (FileAction::Delete, Ownership::Owned) {
+    if effect.action == FileAction::Delete
+        && matches!(effect.owner_at_runtime, Ownership::Owned | Ownership::Link)
+    {
         notes.push("needs --restore or --keep-files unless the mesh created all removed files");
     }
     if effect.waits {

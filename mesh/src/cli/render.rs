@@ -182,6 +182,16 @@ fn write_files(machine: &MachinePreview<'_>, directory: &Path) -> Result<usize, 
         fs::write(&path, content).map_err(MeshError::write(&path))?;
         count += 1;
     }
+
+    // Links come last, so that no file is written through one.
+    let links = machine.files.iter().filter_map(|(path, file)| Some((path, file.write.link_target()?)));
+    // In reverse order, a link that is declared below another one finds a directory, and makes that one fail.
+    for (path, target) in links.rev() {
+        let path = directory.join(path.trim_start_matches('/'));
+        fs::create_dir_all(path.parent().unwrap_or(directory)).map_err(MeshError::write(&path))?;
+        std::os::unix::fs::symlink(target, &path).map_err(MeshError::write(&path))?;
+        count += 1;
+    }
     Ok(count)
 }
 
@@ -192,7 +202,7 @@ fn files_json(machine: &MachinePreview<'_>) -> Value {
             "path": path, "module": file.module, "owner_at_runtime": file.write.as_str(),
             "owner": file.attributes.owner, "group": file.attributes.group, "mode": file.attributes.mode,
             "content": file.as_text(), "stand_ins": dummy_values, "exact": file.is_exact(),
-            "waits": machine.is_blocked(file.module),
+            "waits": machine.is_blocked(file.module), "target": file.write.link_target(),
         })
     });
     files.collect()
@@ -207,6 +217,9 @@ fn files_text(machine: &MachinePreview<'_>) -> String {
             (Some(text), _) => format!("{heading}\n{}", printable(text)),
             (None, Some(bytes)) => {
                 format!("{heading}\n(binary, {})\n", counted(bytes.len(), "byte", "bytes"))
+            }
+            (None, None) if let Some(target) = file.write.link_target() => {
+                format!("{heading}\n-> {}", printable(target))
             }
             (None, None) if !file.write.has_content() => format!("{heading}\n"),
             (None, None) => format!("{heading}\n(not rendered)\n"),

@@ -1,4 +1,4 @@
-//! Decides what becomes of a file that a module declares `absent`.
+//! Decides what becomes of a file that a module declares `absent`. A link there is deleted, and not followed.
 //!
 //! The path has an entry in the database like an owned file, with the original and the state to which a rollback
 //! returns. The client sends nothing for it, so each write of the module checks it.
@@ -24,18 +24,17 @@ impl FileWriter {
         mut job: Job,
     ) -> JobResult {
         let module = &request.plan.module;
-        let existing = directories.existing(&job.path)?;
-        let exists = existing.is_some();
+        let exists = directories.link(&job.path)?.is_some() || directories.existing(&job.path)?.is_some();
 
         let is_known =
             |entry: &&FileEntry| entry.record.write == WriteMode::Absent && entry.record.module == *module;
         let mut entry = if let Some(entry) = job.previous.as_ref().filter(is_known) {
             entry.clone()
         } else {
-            let links = existing.as_ref().map_or(1, |existing| existing.links);
-            let found =
-                existing.map(|existing| self.store.read_or_copy(existing, job.path.name())).transpose()?;
-            self.new_absent_entry(module, &job, found.as_ref(), links)?
+            let (found, links) = self.read_file_or_link(directories, &job.path)?;
+            let leftover = job.leftover_original.as_ref().filter(|_| found.is_none());
+            let inherited = leftover.map_or_default(|leftover| leftover.original.clone());
+            self.entry_in_place_of_file(module, &job, found.as_ref(), links, inherited)?
         };
 
         record_on_change(&mut entry.history, file, request);
@@ -44,32 +43,42 @@ impl FileWriter {
         Ok(deletion_job(job, entry, exists))
     }
 
-    /// The entry of a path that becomes absent. It saves the file that was `found` there.
-    fn new_absent_entry(
+    /// The entry of a path that becomes absent, from which a link's starts too. It saves what was `found` there,
+    /// which is also the original unless the path has one, or has `inherited` one.
+    pub(super) fn entry_in_place_of_file(
         &self,
         module: &str,
         job: &Job,
         found: Option<&FileState>,
         links: u64,
+        inherited: Original,
     ) -> Result<FileEntry, FileFailure> {
         let previous = job.previous.as_ref().filter(|entry| entry.record.write != WriteMode::Directory);
         let mut history = previous.map_or_default(|entry| entry.history.clone());
         let record = previous.map(|entry| &entry.record);
 
+        // The record doesn't describe a link that somebody has put in the place of its file, or the reverse.
+        let is_described =
+            |entry: &&FileEntry| found.is_some_and(|found| found.is_link == entry.record.write.is_link());
+        let described = previous.filter(is_described);
+
         if history.original == Original::Intact {
-            history.original = match (found, &job.leftover_original) {
-                (Some(found), _) => self.store.original(&job.path, record, found, links)?,
-                (None, Some(leftover)) => leftover.original.clone(),
-                (None, None) => Original::Absent,
+            history.original = match (inherited, found) {
+                (Original::Intact, Some(found)) => {
+                    self.store.original(&job.path, described.map(|entry| &entry.record), found, links)?
+                }
+                (Original::Intact, None) => Original::Absent,
+                (inherited, _) => inherited,
             };
         }
         let displaced =
-            previous.zip(found).map(|(entry, found)| self.store.save_with_entry(entry.clone(), found));
+            described.zip(found).map(|(entry, found)| self.store.save_with_entry(entry.clone(), found));
         history.displaced = displaced.transpose()?.map(Box::new);
         history.secrets.clear();
 
         // A file that is written here later gets the attributes of the deleted one.
-        let attributes = found.map(|found| found.attributes).or_else(|| record?.last_attributes());
+        let regular = found.filter(|found| !found.is_link);
+        let attributes = regular.map(|found| found.attributes).or_else(|| record?.last_attributes());
         let record = FileRecord {
             module: module.to_owned(),
             write: WriteMode::Absent,

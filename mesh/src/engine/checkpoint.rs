@@ -19,8 +19,9 @@ use quartermaster_mesh_proto::rollout::ShortDigest;
 use super::absent::deletion_job;
 use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
 use super::directory::{attributes_on_disk, directory_job};
-use super::disk::{ExistingFile, FilePath, OpenDirectory};
+use super::disk::{DirectoryCache, ExistingFile, FilePath, OpenDirectory};
 use super::job::{Change, FileChange, Job, JobResult};
+use super::link::link_job;
 use super::module_plan::EnginePlans;
 use super::program::daemon_reload_for;
 use super::writer::{FileWriter, ModuleRequest};
@@ -122,7 +123,7 @@ impl FileWriter {
             // The saved content stays. The hashes follow the engine's writes until somebody else edits the
             // file.
             if let EarlierFile::Saved { unedited, .. } = &mut already_saved {
-                let found = if job.is_blocked_by_old_files { None } else { self.read_file(&job.path)? };
+                let found = self.read_replaced(job)?;
                 let sha256 = found.as_ref().map_or_default(FileState::sha256);
                 if unedited.contains(&sha256) {
                     *unedited = hashes_around(job, sha256);
@@ -151,6 +152,17 @@ impl FileWriter {
         existing.map(|file| self.store.read_or_copy(file, path.name())).transpose()
     }
 
+    /// What a job would replace or delete.
+    fn read_replaced(&self, job: &Job) -> Result<Option<FileState>, FileFailure> {
+        if job.is_blocked_by_old_files {
+            Ok(None)
+        } else if job.may_replace_link() {
+            Ok(self.read_file_or_link(&mut DirectoryCache::default(), &job.path)?.0)
+        } else {
+            self.read_file(&job.path)
+        }
+    }
+
     /// Plans the return of the files in the current revision's checkpoint. One that can't return is reported,
     /// and doesn't keep the others from it.
     pub(super) fn plan_checkpoint(&self, request: &ModuleRequest) -> Change {
@@ -163,16 +175,19 @@ impl FileWriter {
             files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
         let new_paths: Vec<_> = new_paths.into_iter().map(|(path, _)| path).collect();
         let mut removals = self.plan_removals(&mut change.directories, request, &new_paths);
-        let with_content = own.iter().filter(|(_, earlier)| !matches!(earlier, EarlierFile::Empty(_)));
+        let needing_room = own.iter().filter(|(_, earlier)| match earlier {
+            EarlierFile::Empty(entry) => entry.record.write.is_link(),
+            _ => true,
+        });
         let freed =
-            self.mark_obstacles(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
+            self.mark_obstacles(&mut removals, &needing_room.map(|(path, _)| path).collect::<Vec<_>>());
 
         for (path, earlier) in own {
             let job = match earlier {
                 EarlierFile::Saved { file, unedited } => {
                     self.plan_earlier(&path, &file, &unedited, freed.contains(&path))
                 }
-                EarlierFile::Empty(entry) => self.plan_empty(&path, *entry),
+                EarlierFile::Empty(entry) => self.plan_empty(&path, *entry, freed.contains(&path)),
                 EarlierFile::Lost(failure) => Err(failure),
                 EarlierFile::Foreign => continue,
             };
@@ -224,16 +239,30 @@ impl FileWriter {
         (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))
     }
 
-    /// Plans the return of a directory, or of the absence of a file.
-    fn plan_empty(&self, path: &FilePath, entry: FileEntry) -> JobResult {
+    /// Plans the return of a directory, a link, or the absence of a file.
+    fn plan_empty(&self, path: &FilePath, entry: FileEntry, is_blocked_by_old_files: bool) -> JobResult {
         self.roots.admit(path)?;
-        let job = Job::new(self.database(), path.clone());
+        let mut job = Job::new(self.database(), path.clone());
 
         if entry.record.write == WriteMode::Directory {
             let found = attributes_on_disk(&job)?;
             return Ok(directory_job(job, entry, found));
         }
-        Ok(deletion_job(job, entry, self.read_file(path)?.is_some()))
+
+        job.is_blocked_by_old_files = is_blocked_by_old_files;
+        job.next = Some(entry.clone());
+        let found = self.read_replaced(&job)?;
+        let WriteMode::Link(target) = entry.record.write.clone() else {
+            return Ok(deletion_job(job, entry, found.is_some()));
+        };
+
+        let mut job = link_job(job, entry, &target, found.as_ref());
+        if job.changes_file() {
+            // The program of the present plan must learn of the change too.
+            let present = job.previous.as_ref().and_then(|previous| previous.history.on_change.clone());
+            job.notifications.extend(present);
+        }
+        Ok(job)
     }
 
     /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else
@@ -247,20 +276,21 @@ impl FileWriter {
     ) -> JobResult {
         self.roots.admit(path)?;
         let (entry, file) = self.store.load_with_entry(saved)?;
-        let found = if is_blocked_by_old_files { None } else { self.read_file(path)? };
 
         let mut job = Job::new(self.database(), path.clone());
         job.is_blocked_by_old_files = is_blocked_by_old_files;
+        let found = self.read_replaced(&job)?;
         job.validate.clone_from(&entry.history.validate);
         job.next = Some(entry.clone());
         if found.as_ref() == Some(&file) {
             return Ok(job);
         }
 
-        // What others have written into a file that is also theirs must not be lost. Only an owned file is
-        // the engine's alone.
+        // What others have written into a file that is also theirs must not be lost. Only an owned file or
+        // a link is the engine's alone.
         let present = job.previous.as_ref().map(|previous| &previous.record);
-        let is_owned = present.is_some_and(|record| record.write == WriteMode::Owned);
+        let is_owned =
+            present.is_some_and(|record| matches!(record.write, WriteMode::Owned | WriteMode::Link(_)));
         let is_edited = found.is_some_and(|found| !unedited.contains(&found.sha256()));
         if is_edited && !is_owned {
             // That is no failure for a seed, which only gets its first content from the engine, or if the

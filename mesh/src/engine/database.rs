@@ -51,9 +51,10 @@ pub(crate) struct FileRecord {
     pub keys: Keys,
     /// SHA-256 of the content last requested, in hexadecimal. For a managed file, of the engine's part only.
     pub sha256: String,
-    /// Owner, group and mode after the last write.
+    /// Owner, group and mode after the last write. For an absent file or a link: those of the last regular file.
     pub attributes: FileAttributes,
-    /// The engine created the file. False if it already existed. For an absent file: there has never been one.
+    /// The engine created the file. False if it already existed. For an absent file or a link: there has
+    /// never been a regular one.
     pub created: bool,
     /// What a managed file had where the engine's part is now. It is stored encrypted, in its own table.
     #[serde(skip)]
@@ -79,7 +80,12 @@ impl FileRecord {
 
     /// The attributes that the file had last; `None` if there has never been one.
     pub(crate) fn last_attributes(&self) -> Option<FileAttributes> {
-        (self.write != WriteMode::Absent || !self.created).then_some(self.attributes)
+        (!self.has_no_regular_file() || !self.created).then_some(self.attributes)
+    }
+
+    /// Whether the path is declared absent or a link. Only then may the engine delete or replace a link there.
+    pub(crate) const fn has_no_regular_file(&self) -> bool {
+        matches!(self.write, WriteMode::Absent | WriteMode::Link(_))
     }
 
     pub(crate) const fn is_block(&self) -> bool {

@@ -160,9 +160,14 @@ impl Job {
         !matches!(self.action, Action::Unchanged | Action::Kept)
     }
 
-    /// Whether a regular file is written or deleted.
+    /// Whether a regular file or a link is written or deleted.
     pub(super) const fn changes_content(&self) -> bool {
         self.changes_file() && self.directory_attributes.is_none()
+    }
+
+    /// Whether the job may replace or delete a symbolic link at its path. Other jobs refuse to touch one.
+    pub(super) fn may_replace_link(&self) -> bool {
+        self.previous.iter().chain(&self.next).any(|entry| entry.record.has_no_regular_file())
     }
 
     /// Directories that were created for this file.

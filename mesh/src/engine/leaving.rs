@@ -57,7 +57,7 @@ impl FileEntry {
     /// `sha256` is that of the file on disk.
     pub(super) fn has_no_foreign_content(&self, sha256: Option<&str>) -> bool {
         match self.record.write {
-            WriteMode::Owned => true,
+            WriteMode::Owned | WriteMode::Link(_) => true,
             WriteMode::Seed => sha256 == Some(self.record.sha256.as_str()),
             // Only a managed file that was owned before has this hash of its whole content.
             WriteMode::Managed(_) => sha256.is_some() && sha256 == self.history.whole_sha256.as_deref(),
@@ -117,7 +117,8 @@ impl FileWriter {
 }
 
 fn reason(plans: &EnginePlans, held: &[HeldFile<'_>]) -> String {
-    let files = held.iter().filter(|file| file.entry.record.write.has_content());
+    let files =
+        held.iter().filter(|file| file.entry.record.write.has_content() || file.entry.record.write.is_link());
     let files: Vec<_> = files.map(|file| file.describe(plans)).collect();
 
     let mut length = 0;

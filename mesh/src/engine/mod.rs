@@ -1,8 +1,8 @@
 //! The engine: the only program that writes a machine's managed files.
 //!
 //! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `plan` and `ownership`
-//! allow. `staging`, `absent`, `directory` and `removal` decide what each path becomes, and `placement` changes all
-//! of them or none; `disk`, `database` and `quartermaster_mesh_render::managed` are their tools. [`service`]
+//! allow. `staging`, `absent`, `directory`, `link` and `removal` decide what each path becomes, and `placement`
+//! changes all of them or none; `disk`, `database` and `quartermaster_mesh_render::managed` are their tools. [`service`]
 //! receives the requests, gives each its turn, and notifies programs ([`program`]).
 
 mod absent;
@@ -10,6 +10,7 @@ mod checkpoint;
 mod directory;
 mod job;
 mod leaving;
+mod link;
 mod masking;
 mod module_plan;
 mod obstacles;

@@ -125,7 +125,14 @@ impl FileWriter {
         let found = directories.fingerprint(&job.path)?;
         let is_edited =
             found.is_some_and(|found| found.sha256 != record.sha256 && found.sha256 != job.sha256);
-        if is_edited && let Some(file) = directories.existing(&job.path)? {
+        if !is_edited {
+            return Ok(());
+        }
+
+        if let Some(link) = directories.link(&job.path)? {
+            let target = String::from_utf8_lossy(&link.target);
+            job.note.get_or_insert_with(|| format!("a link to {target:?} that was made manually is gone"));
+        } else if let Some(file) = directories.existing(&job.path)? {
             self.store.save_edit(&job.path, file)?;
             job.note.get_or_insert_with(|| EDIT_SAVED.to_owned());
         }
@@ -294,7 +301,8 @@ fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<U
     }
 
     let may_replace = job.action != Action::Seeded && !job.is_blocked_by_old_files;
-    let old = if may_replace { directories.existing(&job.path)? } else { None };
+    let has_old_link = may_replace && job.may_replace_link() && directories.link(&job.path)?.is_some();
+    let old = if may_replace && !has_old_link { directories.existing(&job.path)? } else { None };
     if old.as_ref().is_some_and(ExistingFile::is_locked) {
         let reason = format!("{} is immutable or append-only: unlock it with `chattr -ia`", job.path.name());
         return Err(FileFailure::new(FileCode::Io, reason));
@@ -303,7 +311,8 @@ fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<U
     // A backup can't stay in a directory that has to make room for a file.
     let replaced_directory = job.blocked_new_path.as_ref().filter(|new| job.path.is_below(new.as_str()));
     let old_directory = if replaced_directory.is_some() { directories.open(&job.path)? } else { None };
-    job.backup = old.map(|_| backup_path(replaced_directory.unwrap_or(&job.path))).transpose()?;
+    let needs_backup = has_old_link || old.is_some();
+    job.backup = needs_backup.then(|| backup_path(replaced_directory.unwrap_or(&job.path))).transpose()?;
 
     let is_deletion = job.action == Action::Removed;
     if is_deletion && job.backup.is_none() {

@@ -5,6 +5,7 @@
 //! machine without systemd, actions on units are skipped.
 
 mod group;
+mod validators;
 
 use crate::engine::database::DatabaseError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +73,8 @@ impl CommandFailure {
 pub struct SystemRunner {
     /// The directory of allowed commands. Without one, no command can be run.
     commands: Option<PathBuf>,
+    /// The directory of the built-in validators, if modules may use them.
+    validators: Option<PathBuf>,
     pub(super) units: UnitManager,
 }
 
@@ -106,7 +109,7 @@ impl CommandKind {
 impl SystemRunner {
     /// With `is_user`, it uses the user's instance of systemd instead of the system's.
     pub fn new(commands: Option<PathBuf>, is_user: bool) -> Self {
-        Self { commands, units: UnitManager::new(is_user) }
+        Self { commands, validators: None, units: UnitManager::new(is_user) }
     }
 
     /// Runs an action and waits for its end. A command has a timeout, and a job of systemd has those of its unit.
@@ -299,9 +302,13 @@ fn allowed_command(allowed: Option<&Path>, words: &[String]) -> Result<Command, 
         return Err(CommandFailure::new(reason));
     }
 
+    Ok(isolated_command(Path::new(program), arguments))
+}
+
+fn isolated_command(program: &Path, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env_clear().current_dir("/");
-    Ok(command)
+    command
 }
 
 /// Runs a program in its own process group and waits until it exits. The group is killed when this future

@@ -1,7 +1,7 @@
 //! Removes files that no module declares any more, or gives them back as they were.
 //!
-//! What remains depends on how the file was written. An owned file is deleted, restored or kept, as `leaving`
-//! decides. A managed file loses only the engine's keys or block. A seed stays if its program has changed it. The
+//! What remains depends on how the file was written. An owned file or a link is deleted, restored or kept, as
+//! `leaving` decides. A managed file loses only the engine's keys or block. A seed stays if its program has changed it. The
 //! database has what is needed to decide this.
 //!
 //! If a request of the client is expected, the old files go in the same change as its new ones.
@@ -186,15 +186,16 @@ impl FileWriter {
         }
         let Some(directory) = directories.open(path)? else { return Ok(job) };
 
-        let existing = ExistingFile::open(&directory, path.name())?;
-        let links = existing.as_ref().map(|existing| existing.links);
+        let link = if job.may_replace_link() { directories.link(path)? } else { None };
+        let existing = if link.is_none() { ExistingFile::open(&directory, path.name())? } else { None };
+        let links = if link.is_some() { Some(1) } else { existing.as_ref().map(|existing| existing.links) };
         let is_managed = matches!(entry.record.write, WriteMode::Managed(_));
         let found = match existing {
             Some(file) if is_managed || !file.is_too_large() => {
                 let attributes = file.attributes;
                 Some(FileState::new(file.read(path.name())?, attributes))
             }
-            _ => None,
+            _ => link.map(FileState::from),
         };
         // After a crash during a change of the file's format, the entry may describe a write that never
         // happened. This corrects it.
@@ -243,7 +244,7 @@ impl FileWriter {
     /// A seed or managed file is only kept if it would otherwise wait for the operator's decision.
     fn keep_files_applies_to(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
         self.database().entry(path).is_some_and(|entry| match entry.record.write {
-            WriteMode::Owned | WriteMode::Directory => true,
+            WriteMode::Owned | WriteMode::Directory | WriteMode::Link(_) => true,
             WriteMode::Absent => false,
             WriteMode::Seed | WriteMode::Managed(_) => entry.has_replaced_file(directories, path),
         })
@@ -321,7 +322,8 @@ pub(super) fn without_engine_part(
     links: u64,
 ) -> Result<Remains, FileFailure> {
     let WriteMode::Managed(managed) = &record.write else {
-        let is_written_only_by_engine = record.write == WriteMode::Owned || found.sha256() == record.sha256;
+        let is_written_only_by_engine =
+            matches!(record.write, WriteMode::Owned | WriteMode::Link(_)) || found.sha256() == record.sha256;
         return Ok(if is_written_only_by_engine {
             Remains::Nothing
         } else {

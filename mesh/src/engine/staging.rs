@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::database::{DatabaseStore, FileEntry, FileHistory, FileRecord, FileState, Original};
-use super::disk::{DirectoryCache, ExistingFile, FileAttributes, FilePath, OpenDirectory};
+use super::disk::{DirectoryCache, ExistingFile, ExistingLink, FileAttributes, FilePath, OpenDirectory};
 use super::job::{Job, JobResult};
 use super::module_plan::{DeclaredAttributes, DeclaredFile};
 use super::ownership::PathAccess;
@@ -34,6 +34,8 @@ struct Draft<'a> {
     existing: Option<FileAttributes>,
     /// The file with its content, if that was needed.
     found: Option<FileState>,
+    /// The declared link that the file replaces. Otherwise, the path counts as empty.
+    replaced_link: Option<FileState>,
     /// Number of hard links.
     links: u64,
     /// The state is not the one on disk, but the one from before the file became owned.
@@ -59,6 +61,25 @@ pub(super) fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, r
     history.on_change.clone_from(&file.on_change);
 }
 
+/// The original that a path without an entry takes over from its `leftover` one, or else `Intact`. A file that is
+/// created where an earlier one was deleted inherits it, and so does one whose removal with `--keep-files` is rolled
+/// back.
+pub(super) fn inherited_original(
+    leftover: Option<&FileHistory>,
+    exists: bool,
+    found: Option<&FileState>,
+    is_rollback: bool,
+) -> Original {
+    let is_rolled_back = |leftover: &FileHistory| {
+        is_rollback && found.is_some_and(|found| Some(found.sha256()) == leftover.whole_sha256)
+    };
+    // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
+    let is_inherited = |leftover: &FileHistory| !exists && leftover.left_by.is_some();
+
+    let leftover = leftover.filter(|leftover| is_inherited(leftover) || is_rolled_back(leftover));
+    leftover.map_or_default(|leftover| leftover.original.clone())
+}
+
 impl FileWriter {
     /// Finds a job's path in its plan, and checks that the module may write it. Returns `None`, and notes
     /// why, if the path has moved to another module.
@@ -77,18 +98,22 @@ impl FileWriter {
         }
     }
 
-    /// Like [`Self::plan`], for a directory or a file that must be absent.
+    /// Like [`Self::plan`], for a directory, a link, or a file that must be absent.
     pub(super) fn plan_without_content(
         &self,
         directories: &mut DirectoryCache,
         request: &ModuleRequest,
         path: &FilePath,
+        freed: &BTreeSet<FilePath>,
     ) -> JobResult {
         let mut job = Job::new(self.database(), path.clone());
-        match self.admit(request, &mut job)? {
-            None => Ok(job),
-            Some(file) if file.write == WriteMode::Directory => self.plan_directory(request, file, job),
-            Some(file) => self.plan_absence(directories, request, file, job),
+        let Some(file) = self.admit(request, &mut job)? else { return Ok(job) };
+
+        job.is_blocked_by_old_files = freed.contains(path);
+        match &file.write {
+            WriteMode::Directory => self.plan_directory(request, file, job),
+            WriteMode::Link(target) => self.plan_link(directories, request, file, target, job),
+            _ => self.plan_absence(directories, request, file, job),
         }
     }
 
@@ -127,6 +152,7 @@ impl FileWriter {
             previous: job.previous.clone().filter(|entry| entry.record.write != WriteMode::Directory),
             existing: None,
             found: None,
+            replaced_link: None,
             links: 1,
             starts_from_displaced_state: false,
         };
@@ -220,7 +246,7 @@ impl Draft<'_> {
 
     /// The attributes that the file gets back if it is missing.
     fn recorded_attributes(&self) -> Option<FileAttributes> {
-        let deleted = self.record().filter(|record| record.write == WriteMode::Absent);
+        let deleted = self.record().filter(|record| record.has_no_regular_file());
         self.same_mode_record().or(deleted)?.last_attributes()
     }
 
@@ -235,6 +261,12 @@ impl Draft<'_> {
     /// Reads as much of the file on disk as its write mode needs.
     fn read(&mut self, directory: &OpenDirectory) -> Result<(), FileFailure> {
         let name = self.file.path.name();
+        if self.record().is_some_and(|record| record.write.is_link())
+            && let Some(link) = ExistingLink::read(directory, name)?
+        {
+            self.replaced_link = Some(link.into());
+            return Ok(());
+        }
         let Some(existing) = ExistingFile::open(directory, name)? else { return Ok(()) };
 
         let attributes = existing.attributes;
@@ -246,7 +278,7 @@ impl Draft<'_> {
             WriteMode::Owned => !existing.is_too_large(),
             // An existing seed is left alone, unless a managed part may have to be taken out of it.
             WriteMode::Seed => self.was_managed() && !existing.is_too_large(),
-            WriteMode::Absent | WriteMode::Directory => false,
+            WriteMode::Absent | WriteMode::Directory | WriteMode::Link(_) => false,
         };
         if needs_content {
             self.found = Some(FileState::new(existing.read(name)?, attributes));
@@ -354,7 +386,7 @@ impl Draft<'_> {
         match &self.file.write {
             WriteMode::Managed(managed) => return self.merge_managed(managed, entry, own),
             WriteMode::Seed if self.existing.is_some() => return self.keep_existing_seed(entry),
-            WriteMode::Seed | WriteMode::Absent | WriteMode::Directory => {}
+            WriteMode::Seed | WriteMode::Absent | WriteMode::Directory | WriteMode::Link(_) => {}
             WriteMode::Owned => self.take_over(&mut entry.history)?,
         }
 
@@ -362,25 +394,16 @@ impl Draft<'_> {
         Ok(TargetState { entry, file: Some(file), note: None })
     }
 
-    /// The history so far. A file that is created where an earlier one was deleted inherits its original, and so
-    /// does one whose removal with `--keep-files` is rolled back.
+    /// The history so far.
     fn history(&self) -> FileHistory {
         if let Some(previous) = &self.previous {
             return previous.history.clone();
         }
 
-        let is_rolled_back = |leftover: &FileHistory| {
-            self.is_rollback
-                && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == leftover.whole_sha256)
-        };
         let leftover = self.store.database().leftover_original(&self.file.path);
-        // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
-        let is_inherited = |leftover: &FileHistory| self.existing.is_none() && leftover.left_by.is_some();
-        let leftover = leftover.filter(|leftover| is_inherited(leftover) || is_rolled_back(leftover));
-        FileHistory {
-            original: leftover.map_or_default(|leftover| leftover.original.clone()),
-            ..FileHistory::default()
-        }
+        let original =
+            inherited_original(leftover, self.existing.is_some(), self.found.as_ref(), self.is_rollback);
+        FileHistory { original, ..FileHistory::default() }
     }
 
     /// Saves what an owned file replaces.
@@ -390,7 +413,7 @@ impl Draft<'_> {
         }
 
         if !self.was_written_alike_by_module() {
-            history.displaced = match (&self.previous, &self.found) {
+            history.displaced = match (&self.previous, self.found.as_ref().or(self.replaced_link.as_ref())) {
                 (Some(entry), Some(found)) => {
                     Some(Box::new(self.store.save_with_entry(entry.clone(), found)?))
                 }
@@ -513,7 +536,7 @@ impl Draft<'_> {
         });
 
         match self.file.write {
-            WriteMode::Seed if self.existing.is_none() => Action::Seeded,
+            WriteMode::Seed if self.existing.is_none() && self.replaced_link.is_none() => Action::Seeded,
             _ if is_same => Action::Restored,
             _ => Action::Written,
         }

@@ -1,4 +1,5 @@
 mod attributes;
+mod links;
 mod paths;
 mod pending;
 mod removals;

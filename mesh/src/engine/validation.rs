@@ -2,15 +2,22 @@
 //!
 //! The commands get candidates: copies of the new files in hidden directories. The files are written anew
 //! afterwards, so modules of other programs needn't wait for a command, and a command can't change what is written.
-//! A *verdict* links the two by the hash of the accepted content.
+//! A *verdict* connects the two by the hash of the accepted content.
+//!
+//! A symbolic link has two candidates. The one in the list of changes has the declared target, for a command that
+//! moves it into a copy of the tree. The one with the link's name leads to the new content from where it is.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::CANDIDATE;
 
 use super::database::{DatabaseBatch, DatabaseError, FileHistory, FileState};
-use super::disk::{CandidateDirectory, FilePath, directories_between, first_path_in_existing_directory};
+use super::disk::{
+    CandidateDirectory, DirectoryCache, FilePath, OpenDirectory, directories_between,
+    first_path_in_existing_directory,
+};
 use super::job::{Change, FileChange, Job};
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -162,7 +169,12 @@ impl FileWriter {
             if declared.validate.is_empty() || changed.contains(declared.path.as_str()) {
                 continue;
             }
-            if let Some(file) = self.read_file(&declared.path)? {
+            let found = if declared.write.is_link() {
+                DirectoryCache::default().link(&declared.path)?.map(FileState::from)
+            } else {
+                self.read_file(&declared.path)?
+            };
+            if let Some(file) = found {
                 neighbours.push(Neighbour { path: &declared.path, validate: &declared.validate, file });
             }
         }
@@ -182,19 +194,29 @@ impl FileWriter {
             directories.entry(real.to_owned()).or_insert_with(|| CandidateDirectory::new(real));
         }
 
+        let write = |hidden: &CandidateDirectory, path: &FilePath, file: &FileState| {
+            let redirected = file.is_link.then(|| redirected_link(path, file, change, &directories));
+            self.write_candidate(hidden.prepare(path.as_str())?, redirected.as_ref().unwrap_or(file))
+        };
+
         let mut hidden = entries.iter().filter_map(|entry| directories.get(entry.directory()));
         let mut files = Vec::new();
         let mut validations = Vec::new();
         let mut deleted = BTreeSet::new();
         for (job, directory) in change.jobs().filter(|job| job.changes_content()).zip(&mut hidden) {
-            let written = job.content.as_ref().map(|new| self.write_candidate(directory, &job.path, new));
+            let written = job.content.as_ref().map(|new| write(directory, &job.path, new));
             let candidate = written.transpose()?;
             if candidate.is_none() {
                 deleted.insert(job.path.as_str());
             }
 
             let target = job.path.clone();
-            let path = candidate.clone().unwrap_or_default();
+            let path = match &job.content {
+                Some(link) if link.is_link => {
+                    self.write_candidate(directory.prepare_hidden(&target)?, link)?
+                }
+                _ => candidate.clone().unwrap_or_default(),
+            };
             files.push(Candidate { target: target.clone(), path, sha256: job.sha256.clone() });
             validations.push(Validation {
                 subject: target.clone(),
@@ -210,7 +232,7 @@ impl FileWriter {
                     subject: removal.clone(),
                     words: neighbour.validate.to_vec(),
                     target: neighbour.path.clone(),
-                    candidate: Some(self.write_candidate(directory, neighbour.path, &neighbour.file)?),
+                    candidate: Some(write(directory, neighbour.path, &neighbour.file)?),
                 });
             }
         }
@@ -223,11 +245,9 @@ impl FileWriter {
 
     fn write_candidate(
         &self,
-        hidden: &CandidateDirectory,
-        target: &FilePath,
+        (path, directory): (FilePath, Arc<OpenDirectory>),
         file: &FileState,
     ) -> Result<String, FileFailure> {
-        let (path, directory) = hidden.prepare(target.as_str())?;
         self.store.stage_file(&directory, &path, file)?.replace_without_sync()?;
         Ok(path.to_string())
     }
@@ -239,6 +259,35 @@ impl FileWriter {
         let histories = unknown.map(|path| (path.clone(), Some(FileHistory::default()))).collect();
         self.store.write_batch(DatabaseBatch { histories, ..DatabaseBatch::default() })
     }
+}
+
+/// A link that leads, from any directory, to what the `link` at `path` will lead to after the change.
+fn redirected_link(
+    path: &FilePath,
+    link: &FileState,
+    change: &Change,
+    hidden: &BTreeMap<String, CandidateDirectory>,
+) -> FileState {
+    let mut absolute = link.content.clone();
+    if !absolute.starts_with(b"/") {
+        absolute = [path.directory().as_bytes(), b"/", &link.content].concat();
+    }
+
+    let mut parts = Vec::new();
+    for part in str::from_utf8(&absolute).unwrap_or_default().split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            name => parts.push(name),
+        }
+    }
+    let target = format!("/{}", parts.join("/"));
+
+    let mut changed = change.jobs().filter(|job| job.changes_content()).map(|job| &job.path);
+    let is_changed = changed.any(|path| path.as_str() == target || path.is_below(&target));
+    // The innermost directory comes last.
+    let candidate = hidden.values().rev().find_map(|hidden| hidden.path_for(&target)).filter(|_| is_changed);
+    FileState { content: candidate.map_or(absolute, String::into_bytes), ..link.clone() }
 }
 
 fn first_removal(change: &Change) -> Option<&FilePath> {

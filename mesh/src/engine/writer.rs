@@ -184,17 +184,18 @@ impl FileWriter {
 
         let mut change = Change::new(&plan.module);
         let mut removals = self.plan_removals(&mut change.directories, request, &leaving);
-        let (with_content, without_content): (Vec<_>, Vec<_>) =
-            plan.files.iter().flatten().partition(|file| file.write.has_content());
-        let freed = self
-            .mark_obstacles(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
+        let declared = || plan.files.iter().flatten();
+        let needing_room = declared().filter(|file| file.write.has_content() || file.write.is_link());
+        let freed =
+            self.mark_obstacles(&mut removals, &needing_room.map(|file| &file.path).collect::<Vec<_>>());
 
         for requested in &request.files {
             let job = self.plan(&mut change.directories, request, requested, &freed);
             change.files.push(FileChange::write(&requested.path, job));
         }
-        for file in without_content.into_iter().filter(|_| request.kind == RequestKind::Write) {
-            let job = self.plan_without_content(&mut change.directories, request, &file.path);
+        for file in declared().filter(|file| !file.write.has_content() && request.kind == RequestKind::Write)
+        {
+            let job = self.plan_without_content(&mut change.directories, request, &file.path, &freed);
             change.files.push(FileChange::write(file.path.as_str(), job));
         }
         change.files.extend(removals);
@@ -216,14 +217,21 @@ impl FileWriter {
             let requested = requested.next();
             let Ok(job) = &file.job else { continue };
 
-            let Some(requested) = requested.filter(|_| !is_new(job)) else {
+            let is_drifted_link = request.kind == RequestKind::Write
+                && job.action == Action::Restored
+                && job.next.as_ref().is_some_and(|entry| entry.record.write.is_link());
+
+            let mut single_file_change = Change::new(&change.module);
+            let directories = &mut single_file_change.directories;
+            let job = if let Some(requested) = requested.filter(|_| !is_new(job)) {
+                self.plan(directories, request, requested, &BTreeSet::new())
+            } else if is_drifted_link {
+                self.plan_without_content(directories, request, &job.path, &BTreeSet::new())
+            } else {
                 file.attempt(|job| if job.changes_file() { Err(held_back.clone()) } else { Ok(()) });
                 continue;
             };
-
-            let mut single_file_change = Change::new(&change.module);
-            let job = self.plan(&mut single_file_change.directories, request, requested, &BTreeSet::new());
-            let mut restoration = FileChange::write(&requested.path, job);
+            let mut restoration = FileChange::write(&file.path, job);
             restoration.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
             request.apply_verdict(&mut restoration);
 

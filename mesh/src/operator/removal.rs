@@ -1,7 +1,7 @@
 //! What an operator chooses for the files that leave a module, and which peers can carry that out.
 //!
 //! The engine of 0.6.0 deletes or restores such files without asking, and that release can't read a plan with
-//! absent files or directories. A change that depends on either is refused while such a peer would get it.
+//! absent files, directories or links. A change that depends on either is refused while such a peer would get it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +80,7 @@ impl Requirement {
 
     fn refusal(self, module: &str, peers: &str) -> String {
         let (limit, alternative) = match self {
-            Self::PathsWithoutContent => ("cannot read a plan with absent files or directories", ""),
+            Self::PathsWithoutContent => ("cannot read a plan with absent files, directories or links", ""),
             Self::KeepFiles => ("does not support --keep-files", ""),
             Self::SafeRemoval => (
                 "would remove the files without the checks and actions of this version",

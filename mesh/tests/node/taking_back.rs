@@ -2,6 +2,7 @@
 
 mod linked;
 mod removals;
+mod symbolic_links;
 mod vetoes;
 
 use std::fs;
@@ -56,6 +57,14 @@ impl OneMachineMesh {
         };
         plan["files"] = files.iter().map(entry).collect();
         self.0.write(&format!("site/modules/{module}/module.json"), plan.to_string());
+    }
+
+    /// Adds an entry to the files of `web`.
+    fn add_entry(&self, entry: Value) {
+        let path = "site/modules/web/module.json";
+        let mut plan: Value = serde_json::from_slice(&fs::read(self.0.at(path)).unwrap()).unwrap();
+        plan["files"].as_array_mut().unwrap().push(entry);
+        self.0.write(path, plan.to_string());
     }
 
     fn assign(&self, modules: &str) {

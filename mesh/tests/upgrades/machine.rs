@@ -38,7 +38,7 @@ fn removed_modules_leave_nothing() {
         assert_eq!(left, before.map(|(path, text)| (path, text.trim_end())), "{release}");
         assert!(!sample.at("web1/root/var").exists(), "{release}");
         drop(engine);
-        assert_eq!(sample.format_of("web1/engine/ledger"), Some(7));
+        assert_eq!(sample.format_of("web1/engine/ledger"), Some(8));
     }
 }
 
@@ -224,7 +224,7 @@ fn newer_stores_are_refused_unchanged() {
         assert!(
             said.contains(&format!(
                 "{file} has format {}",
-                if file.contains(".json") { next_format(file) } else { 8 }
+                if file.contains(".json") { next_format(file) } else { 9 }
             )),
             "{line}: {said}"
         );
@@ -246,10 +246,10 @@ fn newer_stores_are_refused_unchanged() {
     }
     for (database, line) in [("web1/engine/ledger", sample.engine()), ("vault/store", sample.vault())] {
         sample.edit(database, |transaction| {
-            transaction.open_table(META).unwrap().insert("format", 8).unwrap();
+            transaction.open_table(META).unwrap().insert("format", 9).unwrap();
         });
         is_refused(&line, database, 78);
-        assert_eq!(sample.format_of(database), Some(8));
+        assert_eq!(sample.format_of(database), Some(9));
     }
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
 }

@@ -30,7 +30,6 @@ set_up() {
     for package in "$packages"/*.deb; do
         dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C /
     done
-    chmod 755 /etc/quartermaster/commands/*
     systemctl daemon-reload
 
     quartermaster-mesh init --broker "127.0.0.1:$broker"
@@ -52,12 +51,12 @@ try_sudo() {
 
 try_systemd() {
     printf '[Service]\nExecStart=/bin/missing\n' > templates/unit
-    assign unit "$(cat systemd.json)"
+    assign unit "$(cat unit.json)"
     eventually reports unit '/bin/missing is not executable'
     test ! -e /etc/systemd/system/forge.service
 
     sed -i s/missing/true/ templates/unit
-    assign unit "$(cat systemd.json)"
+    assign unit "$(cat unit.json)"
     eventually cmp templates/unit /etc/systemd/system/forge.service
 }
 
@@ -84,7 +83,7 @@ try_sshd() {
 }
 
 # A file of locations, which nginx.conf includes.
-locations='{"path": "/etc/nginx/own/locations", "template": "locations", "owner-at-runtime": "owned", "validate": ["check-nginx"]}'
+locations='{"path": "/etc/nginx/own/locations", "template": "locations", "owner-at-runtime": "owned", "validate": ["own-nginx"]}'
 
 try_nginx() {
     rm -f /etc/nginx/sites-enabled/* /etc/nginx/conf.d/*

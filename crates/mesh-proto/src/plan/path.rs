@@ -1,4 +1,4 @@
-//! The entries of a plan's `files` that have no template: files that must be absent, and directories.
+//! The entries of a plan's `files` that have no template: files that must be absent, directories and links.
 //!
 //! They differ from other files in `owner-at-runtime`. A release that doesn't know them rejects that value, and
 //! with it the whole plan, whereas it would ignore a new list.
@@ -12,7 +12,7 @@ use super::write;
 pub struct PathPlan {
     /// Absolute path.
     pub path: String,
-    /// [`WriteMode::Absent`] or [`WriteMode::Directory`].
+    /// [`WriteMode::Absent`], [`WriteMode::Directory`] or [`WriteMode::Link`].
     pub write: WriteMode,
     pub on_change: Option<OnChange>,
     /// Only a directory has any.
@@ -24,6 +24,8 @@ pub struct PathPlan {
 pub(super) struct PathOut<'a> {
     path: &'a str,
     owner_at_runtime: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     validate: Option<&'a Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
@@ -37,6 +39,7 @@ impl PathPlan {
         PathOut {
             path: &self.path,
             owner_at_runtime: self.write.as_str(),
+            target: self.write.link_target(),
             validate,
             on_change: self.on_change.clone(),
             attributes: &self.attributes,
@@ -57,6 +60,15 @@ mod tests {
             (r#""directory","validate":["check"]"#, Some("files[0].validate")),
             (r#""directory","mode":"4755""#, Some("files[0].mode")),
             (r#""directory","mode":"2770","group":"app""#, None),
+            (r#""directory","target":"/b""#, Some("files[0].target")),
+            (r#""link","target":"../b","validate":["check"]"#, None),
+            (r#""link""#, Some("files[0].target")),
+            (r#""link","target":"""#, Some("files[0].target")),
+            (r#""link","target":"b\n""#, Some("files[0].target")),
+            (r#""link","target":"/a""#, Some("files[0].target")),
+            (r#""link","target":"a""#, Some("files[0].target")),
+            (r#""link","target":"/b","template":"t""#, Some("files[0].template")),
+            (r#""link","target":"/b","mode":"0644""#, Some("files[0].mode")),
         ] {
             let text = format!(r#"{{"files":[{{"path":"/a","owner-at-runtime":{fields}}}]}}"#);
             assert_eq!(

@@ -107,7 +107,7 @@ fn paths_without_rules(mut module: Fields<'_>) -> Result<BTreeSet<String>, Field
     let mut paths = BTreeSet::new();
     for (place, file) in module.list("files")? {
         let mut file = Fields::of(file, place)?;
-        if mode_without_template(&file.required_text("owner-at-runtime")?).is_some() {
+        if !has_template(&file.required_text("owner-at-runtime")?) {
             continue;
         }
         let choice = file_template(&mut file, Origin::ModuleFile)?;
@@ -194,9 +194,10 @@ fn read_contents(
         used_names.add_path(inner, &path)?;
 
         let mode = inner.required_text("owner-at-runtime")?;
-        match mode_without_template(&mode) {
-            Some(write) => paths.push(path_without_template(path, write, inner, unknown)?),
-            None => files.push(read_file(origin, path, &mode, inner, unknown)?),
+        if has_template(&mode) {
+            files.push(read_file(origin, path, &mode, inner, unknown)?);
+        } else {
+            paths.push(path_without_template(path, &mode, inner, unknown)?);
         }
         Ok(())
     })?;
@@ -275,20 +276,23 @@ fn read_each_object<T>(
     Ok(found)
 }
 
-fn mode_without_template(mode: &str) -> Option<WriteMode> {
-    [WriteMode::Absent, WriteMode::Directory].into_iter().find(|write| write.as_str() == mode)
+fn has_template(mode: &str) -> bool {
+    !matches!(mode, "absent" | "directory" | "link")
 }
 
-/// Reads an entry of `files` that is a directory, or that must be absent.
+/// Reads an entry of `files` that is a directory or a link, or that must be absent.
 fn path_without_template(
     path: String,
-    write: WriteMode,
+    mode: &str,
     fields: &mut Fields<'_>,
     unknown: &mut UnknownPlaces,
 ) -> Result<PathPlan, FieldError> {
     let for_content = ["template", "jinja", "jinja2", "engine", "filters", "format", "managed"];
-    let forbidden_for_mode: &[&str] =
-        if write == WriteMode::Absent { &["owner", "group", "mode"] } else { &["validate"] };
+    let (write, forbidden_for_mode): (_, &[&str]) = match mode {
+        "absent" => (WriteMode::Absent, &["owner", "group", "mode", "target"]),
+        "directory" => (WriteMode::Directory, &["validate", "target"]),
+        _ => (WriteMode::Link(read_link_target(&path, fields)?), &["owner", "group", "mode"]),
+    };
     for member in for_content.iter().chain(forbidden_for_mode) {
         if fields.take(member).is_some() {
             return Err(fields
@@ -305,6 +309,18 @@ fn path_without_template(
         })?,
     };
     Ok(PathPlan { path, write, on_change: read_on_change(fields, unknown)?, attributes })
+}
+
+/// The target is written into the link as it is, so it may be relative, and needn't exist.
+fn read_link_target(path: &str, fields: &mut Fields<'_>) -> Result<String, FieldError> {
+    let target = fields.required_checked_text("target", |text| {
+        let is_good = (1..=MAX_PATH).contains(&text.len()) && !text.contains(char::is_control);
+        ensure(is_good, "must be 1 to 4,095 bytes without control characters")
+    })?;
+
+    let is_itself = target == path || path.rsplit('/').next() == Some(&target);
+    fields.ensure(!is_itself, "target", "is the link itself: name the file that the link points to")?;
+    Ok(target)
 }
 
 fn read_file(
@@ -333,9 +349,8 @@ fn read_file(
             return Err(fields.field_error("managed", "requires owner-at-runtime `managed`"));
         }
         _ => {
-            return Err(
-                fields.field_error("owner-at-runtime", "must be owned, seed, managed, absent or directory")
-            );
+            return Err(fields
+                .field_error("owner-at-runtime", "must be owned, seed, managed, absent, directory or link"));
         }
     };
 

@@ -184,6 +184,8 @@ pub enum WriteMode {
     Absent,
     /// A directory, of which only the owner, group and mode are set.
     Directory,
+    /// A symbolic link with this target. Changes by others are reverted.
+    Link(String),
 }
 
 impl WriteMode {
@@ -195,16 +197,26 @@ impl WriteMode {
             Self::Managed(_) => "managed",
             Self::Absent => "absent",
             Self::Directory => "directory",
+            Self::Link(_) => "link",
         }
     }
 
+    /// Whether the path is a regular file, whose content the client renders.
     pub const fn has_content(&self) -> bool {
-        !matches!(self, Self::Absent | Self::Directory)
+        !matches!(self, Self::Absent | Self::Directory | Self::Link(_))
+    }
+
+    pub const fn is_link(&self) -> bool {
+        matches!(self, Self::Link(_))
+    }
+
+    pub fn link_target(&self) -> Option<&str> {
+        if let Self::Link(target) = self { Some(target) } else { None }
     }
 
     /// Whether the module alone decides what is in the file, or that there is none.
     pub const fn is_exclusive(&self) -> bool {
-        matches!(self, Self::Owned | Self::Absent)
+        matches!(self, Self::Owned | Self::Absent | Self::Link(_))
     }
 }
 

@@ -179,7 +179,8 @@ fn templates_need_a_known_digest_and_reference() {
 fn how_a_file_is_written_is_complete() {
     let owned = r#""owner-at-runtime":"owned""#;
     check_fault(owned, r#""x":1"#, "provisioning.files[0].owner-at-runtime: is missing");
-    let words = "provisioning.files[0].owner-at-runtime: must be owned, seed, managed, absent or directory";
+    let words =
+        "provisioning.files[0].owner-at-runtime: must be owned, seed, managed, absent, directory or link";
     check_fault(owned, r#""owner-at-runtime":"mine""#, words);
     check_fault(owned, r#""owner-at-runtime":"managed""#, "provisioning.files[0].managed: is missing");
     check_fault(r##","comment":"#"}}"##, "}}", "provisioning.files[2].managed.comment: is missing");

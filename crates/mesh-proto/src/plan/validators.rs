@@ -46,9 +46,7 @@ pub(super) fn read_file_validator(file: &mut Fields<'_>) -> Result<Option<Vec<St
     let Some(value) = file.take("validate") else { return Ok(None) };
     let words: Vec<String> = serde_json::from_str(value.get()).unwrap_or_default();
     let Some(program) = words.first() else {
-        return Err(
-            file.field_error("validate", r#"must be a list of strings, such as ["check-sudoers", "%s"]"#)
-        );
+        return Err(file.field_error("validate", r#"must be a list of strings, such as ["check-app", "%s"]"#));
     };
 
     // An absolute path is accepted too. The engine decides whether it may be run.
@@ -56,7 +54,8 @@ pub(super) fn read_file_validator(file: &mut Fields<'_>) -> Result<Option<Vec<St
     file.ensure(
         is_name || check_path(program).is_ok(),
         "validate[0]",
-        "must be the name of a command in the engine's --commands directory, without arguments",
+        "must be the name of a built-in validator or of a command in the engine's --commands directory, without \
+         arguments",
     )?;
 
     let has_nul = words.iter().any(|word| word.contains('\0'));

@@ -19,7 +19,7 @@ use super::taken::DatabaseKey;
 use super::{
     ChangeRecord, Checkpoint, DatabaseChange, DatabaseStore, EngineDatabase, FileRecord, UnitRecord,
 };
-use crate::engine::disk::{FileAttributes, FilePath};
+use crate::engine::disk::{ExistingLink, FileAttributes, FilePath};
 use crate::engine::module_plan::DeclaredAttributes;
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
@@ -62,7 +62,7 @@ pub(crate) struct FileHistory {
     /// it. Only then can the original return without losing the edits of others. Also for a file that was
     /// left with `--keep-files`.
     pub whole_sha256: Option<String>,
-    /// For an owned file: its last state in another write mode or another module.
+    /// For an owned file, an absent one or a link: its last state in another write mode or another module.
     pub displaced: Option<Box<DisplacedFile>>,
     /// Only written by earlier releases, while a managed file changed its format or its markers: its state
     /// before that.
@@ -85,21 +85,32 @@ pub(crate) enum Original {
     Unknown,
 }
 
-/// The content and attributes of a file.
+/// The content and attributes of a file or a symbolic link.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct FileState {
     pub content: Vec<u8>,
     pub attributes: FileAttributes,
     /// For a file that is too large for memory: its SHA-256, which names its copy. `content` is then empty.
     pub large: Option<String>,
+    /// It is a symbolic link, and `content` is its target.
+    pub is_link: bool,
+}
+
+impl From<ExistingLink> for FileState {
+    fn from(ExistingLink { target, attributes }: ExistingLink) -> Self {
+        Self { is_link: true, ..Self::new(target, attributes) }
+    }
 }
 
 impl FileState {
     pub(crate) const fn new(content: Vec<u8>, attributes: FileAttributes) -> Self {
-        Self { content, attributes, large: None }
+        Self { content, attributes, large: None, is_link: false }
     }
 
     pub(crate) fn sha256(&self) -> String {
+        if self.is_link {
+            return ExistingLink::sha256_of(&self.content);
+        }
         self.large.clone().unwrap_or_else(|| Digest::of(&self.content).hex())
     }
 
@@ -122,6 +133,8 @@ pub(crate) struct SavedFile {
     attributes: FileAttributes,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     large: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_link: bool,
 }
 
 /// An earlier state of a file, together with the entry that the database had for it.
@@ -260,6 +273,7 @@ impl DatabaseStore {
             content: self.seal(&file.content)?,
             attributes: file.attributes,
             large: file.large.clone(),
+            is_link: file.is_link,
         })
     }
 
@@ -268,6 +282,7 @@ impl DatabaseStore {
             content: self.unseal(&saved.content)?,
             attributes: saved.attributes,
             large: saved.large.clone(),
+            is_link: saved.is_link,
         })
     }
 

@@ -36,7 +36,7 @@ impl DatabaseStore {
         }
 
         let sha256 = self.copy_large(&file.into_file()).map_err(|error| self.copy_failure(&error))?;
-        Ok(FileState { content: Vec::new(), attributes, large: Some(sha256) })
+        Ok(FileState { content: Vec::new(), attributes, large: Some(sha256), is_link: false })
     }
 
     fn copy_failure(&self, error: &io::Error) -> FileFailure {
@@ -49,13 +49,16 @@ impl DatabaseStore {
         FileFailure::new(code, reason)
     }
 
-    /// Writes a file of any size beside its target.
+    /// Writes a file of any size, or a link, beside its target.
     pub(crate) fn stage_file(
         &self,
         directory: &Arc<OpenDirectory>,
         path: &FilePath,
         file: &FileState,
     ) -> Result<UnsyncedFile, FileFailure> {
+        if file.is_link {
+            return UnsyncedFile::symbolic_link(directory, path, &file.content, file.attributes);
+        }
         let Some(sha256) = &file.large else {
             return UnsyncedFile::write(directory, path, &file.content, file.attributes);
         };

@@ -5,7 +5,7 @@
 //! may have rows of both. Format 3 only adds to format 2: a row without the additions has nothing to give back.
 //! Format 4 adds the table of histories. For a file without one, `EngineDatabase::entry` says what is known. Format
 //! 5 keeps the history of a deleted file if it has an original, which format 4 would drop. Format 6 adds unfinished
-//! changes. A database of format 5 may have them too, and needs no conversion. Format 7 only adds to format 6.
+//! changes. A database of format 5 may have them too, and needs no conversion. Formats 7 and 8 only add to format 6.
 //!
 //! The row of a file says whether the engine `created` the file and which keys in it are the engine's, so that only
 //! those are taken away when the module is removed.
@@ -286,7 +286,7 @@ mod tests {
                 (2, 0),
                 "{name}"
             );
-            assert_eq!(store.stored_format(), 7, "{name}");
+            assert_eq!(store.stored_format(), 8, "{name}");
         }
     }
 
@@ -294,12 +294,12 @@ mod tests {
     fn newer_database_is_refused_unchanged() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ledger");
-        database_with(&path, 8, &old_ini(), None);
+        database_with(&path, 9, &old_ini(), None);
         let error = DatabaseStore::open(&path).err().unwrap().to_string();
-        assert!(error.contains("ledger has format 8"), "{error}");
+        assert!(error.contains("ledger has format 9"), "{error}");
         let handle = Database::open(&path).unwrap();
         let transaction = handle.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
-        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 8);
+        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 9);
     }
 }

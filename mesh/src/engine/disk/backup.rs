@@ -15,7 +15,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::directory::system_error;
 use super::file::temporary_name;
-use super::{DirectoryCache, ExistingFile, FileAttributes, FilePath, OpenDirectory, UnsyncedFile};
+use super::{
+    DirectoryCache, ExistingFile, ExistingLink, FileAttributes, FilePath, OpenDirectory, UnsyncedFile,
+};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -76,8 +78,16 @@ impl DirectoryCache {
         }
     }
 
-    /// Returns `None` if there is no regular file at the path.
+    /// Returns `None` if there is neither a regular file nor a symbolic link at the path.
     pub(crate) fn fingerprint(&mut self, path: &FilePath) -> Result<Option<Fingerprint>, FileFailure> {
+        match self.link(path) {
+            Ok(Some(ExistingLink { target, attributes })) => {
+                return Ok(Some(Fingerprint { sha256: ExistingLink::sha256_of(&target), attributes }));
+            }
+            Err(failure) if failure.code != FileCode::PathRefused => return Err(failure),
+            Ok(None) | Err(_) => {}
+        }
+
         let file = match self.existing(path) {
             Ok(Some(file)) => file,
             Err(failure) if failure.code != FileCode::PathRefused => return Err(failure),
@@ -104,18 +114,24 @@ fn copy_to_backup(
     path: &FilePath,
     backup: &FilePath,
 ) -> Result<(), FileFailure> {
+    if let Some(link) = ExistingLink::read(directory, path.name())? {
+        let copy = UnsyncedFile::symbolic_link(directory, path, &link.target, for_copy(link.attributes))?;
+        return copy.sync()?.keep_as(backup.name());
+    }
     let Some(file) = ExistingFile::open(directory, path.name())? else { return Ok(()) };
 
-    let mut attributes = file.attributes;
-    let may_keep_owner = geteuid().is_root() || attributes.user == geteuid().as_raw();
-    if !may_keep_owner {
-        attributes.user = geteuid().as_raw();
-        attributes.group = getegid().as_raw();
-    }
-
+    let attributes = for_copy(file.attributes);
     let source = file.into_file();
     let content = chunks(&source, CHUNK_BYTES).map(|chunk| chunk.map_err(|error| unreadable(path, &error)));
     UnsyncedFile::write_chunks(directory, path, content, attributes)?.sync()?.keep_as(backup.name())
+}
+
+/// Only root can give a copy to another user.
+fn for_copy(attributes: FileAttributes) -> FileAttributes {
+    if geteuid().is_root() || attributes.user == geteuid().as_raw() {
+        return attributes;
+    }
+    FileAttributes { user: geteuid().as_raw(), group: getegid().as_raw(), ..attributes }
 }
 
 fn unreadable(path: &FilePath, error: &io::Error) -> FileFailure {

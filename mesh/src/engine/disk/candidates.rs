@@ -87,6 +87,20 @@ impl CandidateDirectory {
         Ok((path, Arc::new(directory)))
     }
 
+    /// Like [`Self::prepare`], for a second candidate of a target. Its name is hidden from patterns such as `*`.
+    pub(crate) fn prepare_hidden(
+        &self,
+        target: &FilePath,
+    ) -> Result<(FilePath, Arc<OpenDirectory>), FileFailure> {
+        self.prepare(&format!("{}/{}", self.real, temporary_name(target.name())))
+    }
+
+    /// The path that stands for one in the real directory or below it, or for that directory itself.
+    pub(crate) fn path_for(&self, path: &str) -> Option<String> {
+        let rest = path.strip_prefix(&self.real).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        Some(format!("{}{rest}", self.path))
+    }
+
     /// Links to the entries of the real directory that have no candidate and are not `deleted`, or to the hidden
     /// directories that stand for them.
     pub(crate) fn link_unchanged_entries(

@@ -14,7 +14,8 @@ use rustix::io::Errno;
 
 use super::candidates::is_candidate_directory;
 use super::directory::system_error;
-use super::{FilePath, OpenDirectory, extended};
+use super::link::{STAGED_NAME, create_link, set_link_owner};
+use super::{ExistingLink, FilePath, OpenDirectory, extended};
 use crate::logged::OrLog as _;
 
 /// Largest file that is read into memory.
@@ -199,6 +200,9 @@ pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
 
         let is_removed = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => fs::unlinkat(&directory, &name, AtFlags::empty()).is_ok(),
+            FileType::Symlink if name.to_bytes().starts_with(format!(".{STAGED_NAME}.").as_bytes()) => {
+                fs::unlinkat(&directory, &name, AtFlags::empty()).is_ok()
+            }
             FileType::Directory if is_owned_by_engine && is_candidate_directory(name.to_bytes()) => {
                 std::fs::remove_dir_all(format!("{}/{}", path.directory(), name.to_string_lossy())).is_ok()
             }
@@ -252,7 +256,8 @@ impl UnsyncedFile {
         let group = Gid::from_raw(attributes.group);
         fs::fchown(&staged.fd, Some(user), Some(group)).map_err(fault)?;
 
-        if let Some(old) = ExistingFile::open(directory, path.name())? {
+        let replaces_link = ExistingLink::read(directory, path.name())?.is_some();
+        if !replaces_link && let Some(old) = ExistingFile::open(directory, path.name())? {
             let has_same_owner =
                 old.attributes.user == attributes.user && old.attributes.group == attributes.group;
             let copied = extended::copy_attributes(&old.fd, &staged.fd, has_same_owner);
@@ -263,6 +268,28 @@ impl UnsyncedFile {
 
         // The mode comes last, because setting the owner or the ACL changes it.
         fs::fchmod(&staged.fd, Mode::from_raw_mode(attributes.mode)).map_err(fault)?;
+        Ok(Self(staged))
+    }
+
+    /// Like [`Self::write`], for a symbolic link to `target`.
+    pub(crate) fn symbolic_link(
+        directory: &Arc<OpenDirectory>,
+        path: &FilePath,
+        target: &[u8],
+        attributes: FileAttributes,
+    ) -> Result<Self, FileFailure> {
+        let fault = |error| system_error(&format!("creating the link {path}"), error);
+        let (name, fd) =
+            with_unused_name(STAGED_NAME, |name| create_link(directory, name, target)).map_err(fault)?;
+        let staged = StagedFile {
+            directory: Arc::clone(directory),
+            fd,
+            target: path.name().to_owned(),
+            temporary: Some(name),
+            is_link: true,
+        };
+
+        set_link_owner(&staged.fd, attributes).map_err(fault)?;
         Ok(Self(staged))
     }
 
@@ -281,7 +308,8 @@ impl UnsyncedFile {
     }
 
     fn flush(&self) -> Result<(), Errno> {
-        fs::fsync(&self.0.fd)
+        // A link can't be opened for syncing. It becomes durable with its directory.
+        if self.0.is_link { fs::fsync(&*self.0.directory) } else { fs::fsync(&self.0.fd) }
     }
 
     fn synced(self, synced: Result<(), Errno>) -> Result<StagedFile, FileFailure> {
@@ -330,6 +358,7 @@ pub(crate) struct StagedFile {
     fd: OwnedFd,
     target: String,
     temporary: Option<String>,
+    is_link: bool,
 }
 
 impl StagedFile {
@@ -348,7 +377,13 @@ impl StagedFile {
             }
             Err(error) => return Err(error),
         };
-        Ok(Self { directory: Arc::clone(directory), fd, target: target.to_owned(), temporary })
+        Ok(Self {
+            directory: Arc::clone(directory),
+            fd,
+            target: target.to_owned(),
+            temporary,
+            is_link: false,
+        })
     }
 
     fn append(&mut self, content: &[u8]) -> Result<(), Errno> {

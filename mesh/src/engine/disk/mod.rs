@@ -9,6 +9,7 @@ mod candidates;
 mod directory;
 mod extended;
 mod file;
+mod link;
 
 use std::fmt;
 
@@ -21,6 +22,7 @@ pub(crate) use directory::{DirectoryCache, OpenDirectory};
 pub(crate) use file::{
     ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,
 };
+pub(crate) use link::ExistingLink;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
@@ -116,6 +118,14 @@ impl Roots {
 
         self.0.push(directory);
         Ok(())
+    }
+
+    /// Whether every path in this directory is allowed.
+    pub(crate) fn contains(&self, directory: &str) -> bool {
+        let is_within = |root: &String| {
+            directory.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        self.0.iter().any(is_within)
     }
 
     /// Checks that a path is below one of the directories.

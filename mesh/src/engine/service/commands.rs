@@ -90,7 +90,7 @@ impl Engine {
                 format!("listing the changed files for the validation command: {error}"),
             )
         })?;
-        Ok(self.runner.command(&validation.command(), input, CommandKind::Validate).await.err())
+        Ok(self.runner.validate(validation, input).await.err())
     }
 
     async fn validate_file(

@@ -64,7 +64,8 @@ pub struct EngineOptions {
     /// files are written
     #[arg(long = "root", value_name = "DIR")]
     pub roots: Vec<String>,
-    /// Directory of the commands that modules may run. Without this option, modules cannot run commands
+    /// Directory of the commands that modules may run. Without this option, modules can only use the built-in
+    /// validators
     #[arg(long, value_name = "DIR")]
     pub commands: Option<PathBuf>,
     /// User that the client runs as, by name or UID
@@ -207,6 +208,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     Membership::check_pins(&state).map_err(file)?;
     let store = DatabaseStore::open(&state.join(DATABASE_FILE))?;
 
+    let runner = SystemRunner::new(commands, user_units).with_validators_for(&roots);
     let client_group = accounts.group_of(&client);
     let mut writer = FileWriter::new(store, roots, accounts);
     remove_unfinished_files(&mut writer)?;
@@ -223,7 +225,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         state: state.clone(),
         status_changed: Notify::new(),
         plans: plans.clone(),
-        runner: SystemRunner::new(commands, user_units),
+        runner,
         metrics,
         writes: Semaphore::new(MAX_WRITES),
         queues: Queues::default(),

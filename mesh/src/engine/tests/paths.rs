@@ -11,7 +11,7 @@ impl Machine {
         DeclaredFile { attributes: mode(text), ..self.file(name, WriteMode::Directory) }
     }
 
-    fn results(&mut self) -> Vec<Result<Action, FileCode>> {
+    pub(super) fn results(&mut self) -> Vec<Result<Action, FileCode>> {
         self.request("forge", &[]).into_iter().map(|(_, result)| result).collect()
     }
 }

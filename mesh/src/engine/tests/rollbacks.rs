@@ -41,7 +41,12 @@ impl Machine {
     pub(super) fn apply(mut self, revision: &[(DeclaredFile, RenderedFile)], crash: Crash) -> Self {
         let (files, rendered): (Vec<_>, Vec<_>) = revision.iter().cloned().unzip();
         self.declare("forge", files);
-        let request = self.module_request("forge", &rendered);
+        self.write_until(&rendered, crash)
+    }
+
+    /// Writes the declared files, and restarts the engine at this point.
+    pub(super) fn write_until(mut self, rendered: &[RenderedFile], crash: Crash) -> Self {
+        let request = self.module_request("forge", rendered);
         if crash == Crash::Never {
             let replies = self.writer.write(&request).unwrap();
             assert_eq!(replies.iter().find(|reply| reply.err.is_some()), None);

@@ -52,6 +52,7 @@ pub(crate) enum Ownership {
     Managed,
     Absent,
     Directory,
+    Link,
 }
 
 /// What happens to a file.
@@ -149,6 +150,7 @@ impl<'a> ChangeList<'a> {
                     WriteMode::Managed(_) => Ownership::Managed,
                     WriteMode::Absent => Ownership::Absent,
                     WriteMode::Directory => Ownership::Directory,
+                    WriteMode::Link(_) => Ownership::Link,
                 },
                 // Real diffs are left to `grouped`, which computes them once for each pair of texts.
                 diff: (is_same || action == FileAction::Leave || !file.write.has_content()).then(String::new),
@@ -237,7 +239,8 @@ impl PreviewFile<'_> {
 const fn leaving_action(write: &WriteMode, removal: Removal) -> FileAction {
     match (write, removal) {
         (_, Removal::Restore) => FileAction::Restore,
-        (WriteMode::Absent, _) | (WriteMode::Owned | WriteMode::Directory, Removal::KeepFiles) => {
+        (WriteMode::Absent, _)
+        | (WriteMode::Owned | WriteMode::Directory | WriteMode::Link(_), Removal::KeepFiles) => {
             FileAction::Leave
         }
         _ => FileAction::Delete,
@@ -254,6 +257,7 @@ fn action_for_new_mode(old: &WriteMode, new: &WriteMode) -> Option<FileAction> {
 fn has_same_content(old: &PreviewFile<'_>, new: &PreviewFile<'_>) -> bool {
     match (&old.text, &new.text) {
         (Some(old), Some(new)) => Rc::ptr_eq(old, new) || old.content.is_some() && old.content == new.content,
+        (None, None) if new.write.is_link() => old.write == new.write,
         (None, None) => !new.write.has_content() || old.inputs == new.inputs,
         _ => false,
     }
@@ -283,6 +287,7 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
     let attributes_of = |file: &PreviewFile<'_>| {
         let managed = if let WriteMode::Managed(managed) = file.write { Some(managed) } else { None };
         [
+            ("target", file.write.link_target().map(str::to_owned)),
             ("owner", file.attributes.owner.clone()),
             ("group", file.attributes.group.clone()),
             ("mode", file.attributes.mode.map(|mode| mode.to_string())),

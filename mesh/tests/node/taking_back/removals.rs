@@ -8,14 +8,6 @@ impl OneMachineMesh {
         self.module("web", &[("a", "${secret:pw}"), ("main", "ours")], json!({"secrets": [{"name": "pw"}]}));
         self.0.write("site/mesh.yaml", "groups: {web: [spare, web1]}\nassignments: {'@web': [web]}\n");
     }
-
-    /// Adds an entry to the files of `web`.
-    fn add_entry(&self, entry: Value) {
-        let path = "site/modules/web/module.json";
-        let mut plan: Value = serde_json::from_slice(&fs::read(self.0.at(path)).unwrap()).unwrap();
-        plan["files"].as_array_mut().unwrap().push(entry);
-        self.0.write(path, plan.to_string());
-    }
 }
 
 #[tokio::test]
