@@ -65,10 +65,14 @@ impl Machine {
             && self.run("systemctl is-system-running --wait").stdout.starts_with(b"running")
     }
 
+    /// The start of a command line that runs a program on the machine.
+    pub fn entrance(&self) -> String {
+        format!("nsenter -m -p -u -i -C -r -w -t {}", self.inside)
+    }
+
     fn command(&self, script: &str) -> Command {
         let mut command = Command::new("timeout");
-        command.args(["--kill-after=5", "120", "nsenter", "-m", "-p", "-u", "-i", "-C", "-r", "-w", "-t"]);
-        command.arg(self.inside.to_string()).args(["sh", "-c", script]);
+        command.args(["--kill-after=5", "120"]).args(self.entrance().split(' ')).args(["sh", "-c", script]);
         // Variables such as TMPDIR name folders that the machine doesn't have.
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("USER", "root");
         command

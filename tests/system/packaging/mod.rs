@@ -17,6 +17,7 @@ pub mod shipped;
 
 #[path = "."]
 mod slow {
+    mod from_ansible;
     pub mod recipes;
 
     use super::machine;

@@ -33,6 +33,7 @@ pub(super) static PAGES: &[ManualPage] = pages![
     "docs/helpers.md",
     "docs/inventories.md",
     "docs/kubernetes.md",
+    "docs/mesh/ansible.md",
     "docs/mesh/changes.md",
     "docs/mesh/files.md",
     "docs/mesh/fixed-users.md",
