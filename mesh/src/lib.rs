@@ -25,4 +25,5 @@ pub mod machine;
 pub mod operator;
 pub mod sealed;
 pub mod signer;
+mod unified;
 pub mod vault;

@@ -6,6 +6,8 @@
 use std::fmt;
 
 use crypto_box::{PublicKey, SecretKey, aead::OsRng};
+use ed25519_dalek::VerifyingKey;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use zeroize::Zeroizing;
 
 /// A private key for decryption. It is zeroed when dropped and never printed.
@@ -44,6 +46,14 @@ impl fmt::Debug for BoxKey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("BoxKey([redacted])")
     }
+}
+
+/// The key with which to encrypt for the holder of a signing key, who decrypts with `SigningNkey::box_key`. This is
+/// libsodium's `crypto_sign_ed25519_pk_to_curve25519`.
+pub fn box_key_of(signer: PublicNkey) -> Result<[u8; 32], SealedError> {
+    let key =
+        VerifyingKey::from_bytes(signer.bytes()).ok().filter(|key| !key.is_weak()).ok_or(SealedError)?;
+    Ok(key.to_montgomery().to_bytes())
 }
 
 /// Encrypts a value for the holder of the private key. The result differs each time. Fails if the library

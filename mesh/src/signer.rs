@@ -18,6 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use crate::error::MeshError;
+use crate::sealed::BoxKey;
 
 /// Precedes a seed that must only be used over TLS, on a broker that also accepts plain connections. Releases
 /// that don't know the brokers' CA then find no seed, instead of using it without TLS.
@@ -88,6 +89,11 @@ impl SigningNkey {
         Self(seed)
     }
 
+    /// Decrypts what was encrypted for the public key, with [`crate::sealed::box_key_of`].
+    pub(crate) fn box_key(&self) -> BoxKey {
+        BoxKey::from_bytes(&Zeroizing::new(ed25519_dalek::SigningKey::from_bytes(&self.0).to_scalar_bytes()))
+    }
+
     /// The public key with the prefix of an operator or an account of NATS.
     pub(crate) fn public_as(&self, kind: KeyPairType) -> String {
         KeyPair::new_from_raw(kind, *self.0).map_or_default(|pair| pair.public_key())
@@ -120,7 +126,7 @@ impl SigningNkey {
 
     /// Signs the JSON of a record. `purpose` takes the place of the subject, so that the signature is valid
     /// for nothing else.
-    pub(crate) fn sign_record(&self, purpose: &str, record: &impl Serialize) -> SignedText {
+    pub fn sign_record(&self, purpose: &str, record: &impl Serialize) -> SignedText {
         let text = serde_json::to_string(record).unwrap_or_default();
         SignedText { signature: self.sign(0, purpose, text.as_bytes()), text }
     }

@@ -6,10 +6,12 @@
 
 mod notice;
 mod observed;
+mod preview;
 mod remaining;
 
 pub use notice::{RevisionId, RevisionNotice};
 pub use observed::CheckReply;
+pub use preview::SealedReply;
 pub use remaining::{RemainingModules, RemainingReply};
 
 use std::fmt;
@@ -22,6 +24,7 @@ use serde_json::value::RawValue;
 
 use super::{
     FieldError,
+    live_preview::RenderedPreview,
     message::{Fields, encode},
     plan::Digest,
     report::{Action, ProgramReport},
@@ -66,6 +69,10 @@ pub enum Op {
     /// Names the revision that a module has. The reply is that of a `write`.
     Revision {
         notice: RevisionNotice,
+    },
+    /// Asks what an operator's change would do. The reply is a `SealedReply`.
+    Preview {
+        preview: RenderedPreview,
     },
 }
 
@@ -134,6 +141,11 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             let notice = fields.take("notice").ok_or_else(|| fields.field_error("notice", "is missing"))?;
             Ok(Op::Revision { notice: decode_field("notice", notice)? })
         }
+        "preview" => {
+            let preview =
+                fields.take("preview").ok_or_else(|| fields.field_error("preview", "is missing"))?;
+            Ok(Op::Preview { preview: decode_field("preview", preview)? })
+        }
         "check" => Ok(Op::Check { module: fields.required_text("module")? }),
         "write" => {
             let module = fields.required_text("module")?;
@@ -147,7 +159,8 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             }
             Ok(Op::Write(Write { module, plan, revision, files }))
         }
-        _ => Err(fields.field_error("op", "must be `hello`, `write`, `check`, `remaining` or `revision`")),
+        _ => Err(fields
+            .field_error("op", "must be `hello`, `write`, `check`, `remaining`, `revision` or `preview`")),
     }
 }
 

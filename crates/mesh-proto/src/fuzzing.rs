@@ -152,6 +152,11 @@ pub(crate) fn mesh_messages(bytes: &[u8]) {
     check_round_trip::<super::rollout::HealthRequest>(bytes);
     check_round_trip::<super::status_poll::StatusPollReply>(bytes);
     check_round_trip::<super::status_poll::RecheckReply>(bytes);
+    check_round_trip::<super::live_preview::PreviewRequest>(bytes);
+    check_round_trip::<super::live_preview::PreviewInputs>(bytes);
+    check_round_trip::<super::live_preview::RenderedPreview>(bytes);
+    check_round_trip::<super::live_preview::PreviewReply>(bytes);
+    check_round_trip::<super::live_preview::PreviewResult>(bytes);
 
     vault_messages(bytes);
     client_messages(bytes);

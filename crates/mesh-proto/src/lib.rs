@@ -18,6 +18,7 @@ pub mod fuzzing;
 pub mod health;
 pub mod join;
 pub mod key;
+pub mod live_preview;
 pub mod message;
 pub mod misdirected;
 pub mod nkey;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::FieldError;
 use super::health::PlannedPrograms;
 use super::join::MeshMember;
+use super::live_preview::PreviewEnvelope;
 use super::message::Fields;
 use super::nkey::PublicNkey;
 use super::plan::Plan;
@@ -186,7 +187,7 @@ impl fmt::Display for PolicyDuration {
 as_string!(PolicyDuration);
 
 /// Asks a client how a module is doing with these inputs: its assignment, config values and secrets. The reply
-/// is a `ChangeHealth`, unless `known`, `status_poll` or `wants_versions` asks for something else.
+/// is a `ChangeHealth`, unless `known`, `status_poll`, `wants_versions` or `preview` asks for something else.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "they are the fields of a message")]
 pub struct HealthRequest {
@@ -216,6 +217,9 @@ pub struct HealthRequest {
     /// Asks for the versions of the client and the engine. Clients of 0.6.0 ignore it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_versions: bool,
+    /// Asks for a signed `PreviewReply`. Clients of 0.6.0 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<Box<PreviewEnvelope>>,
 }
 
 /// The inputs of a module on a machine, and what has become of them.

@@ -22,9 +22,12 @@ use serde_json::json;
 use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
 use super::groups::describe_change;
+use super::live_changes::describe_live;
 use super::removal::RemovalArgs;
 use super::rollout::{Following, follow_rollouts};
-use super::secret_changes::{SentSecrets, modules_with_group_secrets, secret_names, staged_names};
+use super::secret_changes::{
+    SentSecrets, modules_with_group_secrets, registered_keys, secret_names, staged_names,
+};
 use super::secret_effects::{SecretDiffArgs, describe_secret};
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::secrets::start_rollouts;
@@ -35,6 +38,7 @@ use crate::error::MeshError;
 use crate::operator::config_dir::{
     AppliedDirectories, ConfigDir, Difference, DirectoryDeclaration, MeshFacts, VaultNames, differences,
 };
+use crate::operator::live::ProposedSecrets;
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{
     Change, ChangeOrigin, ChangeOutcome, EarlierJinjaFile, Intent, ModuleChange, Operator,
@@ -71,12 +75,16 @@ pub(super) struct ConfigDirArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     directory: ConfigDirArgs,
-    /// Exit with 1 if `apply` would change something, or if the mesh has entries that are not in the directory
+    /// Compare with the files that the machines have now, instead of the declared state
+    #[arg(long)]
+    live: bool,
+    /// Exit with 1 if `apply` would change something, or if the mesh has entries that are not in the directory; with
+    /// --live, if a machine would change, has a problem, or was not compared
     #[arg(long)]
     exit_code: bool,
-    /// Show only the files of this machine
-    #[arg(long, value_name = "NODE")]
-    machine: Option<String>,
+    /// Show only the files of this machine; may be given more than once
+    #[arg(long = "machine", value_name = "NODE")]
+    machines: Vec<String>,
     #[command(flatten)]
     secrets: SecretDiffArgs,
 }
@@ -183,7 +191,7 @@ impl Proposal {
         at_once: bool,
         preview: &Preview<'_>,
     ) -> Result<Vec<SecretPreview>, MeshError> {
-        if args.set.is_empty() && args.deleted.is_empty() {
+        if args.set_names().next().is_none() && args.deleted.is_empty() {
             return Ok(Vec::new());
         }
         let stored = secret_names(&self.operator).await.ok_or(MeshError::NoVault)?;
@@ -193,7 +201,7 @@ impl Proposal {
 
         let readers = SecretReaders::new(&self.change.after);
         let changes =
-            args.set.iter().map(|name| (name, false)).chain(args.deleted.iter().map(|name| (name, true)));
+            args.set_names().map(|name| (name, false)).chain(args.deleted.iter().map(|name| (name, true)));
         let effects = changes.map(|(name, is_deleted)| {
             let effect = readers.effect(name, is_deleted, &stored, preview);
             // `apply` adds a new value to the rollout that it starts for the module anyway.
@@ -343,13 +351,10 @@ impl ApplyArgs {
     }
 }
 
-pub(super) async fn diff(
-    site_args: &SiteArgs,
-    DiffArgs { directory, exit_code, machine, secrets }: &DiffArgs,
-    out: &mut Out,
-) -> CommandResult {
+pub(super) async fn diff(site_args: &SiteArgs, args: &DiffArgs, out: &mut Out) -> CommandResult {
+    let DiffArgs { directory, live, exit_code, machines, secrets } = args;
     let proposal = directory.open(site_args, Intent::Read).await?;
-    let (mut preview, mut findings) = proposal.review(secrets.set.iter().cloned().collect()).await?;
+    let (mut preview, mut findings) = proposal.review(secrets.set_names().cloned().collect()).await?;
     let before = proposal.snapshot.declared();
 
     let earlier_jinja = EarlierJinjaFile::all_in(&before);
@@ -357,13 +362,16 @@ pub(super) async fn diff(
     warn(&warnings);
     findings.warnings.extend(warnings);
 
-    if let Some(node) = machine {
+    if !machines.is_empty() {
         let known = &before.machines(ALL) | &proposal.change.after.machines(ALL);
-        if !known.contains(node) {
+        if let Some(node) = machines.iter().find(|node| !known.contains(*node)) {
             let similar = hint(near(node, known.iter().map(String::as_str)));
             return Err(MeshError::refused(format!("no machine {node} is declared{similar}")));
         }
-        preview.narrow(node);
+        preview.narrow(machines);
+    }
+    if *live {
+        return Box::pin(diff_live(&proposal, &preview, findings, args, out)).await;
     }
 
     let modules = &proposal.planned;
@@ -401,6 +409,64 @@ pub(super) async fn diff(
     print(out, directory.json, &value, &text);
     findings.warnings_unless_faulty()?;
     Ok(if *exit_code && (!is_same || has_leftovers) { Exit::Failure } else { Exit::Success })
+}
+
+/// `diff --live`: asks the machines what the proposal would do to their files.
+async fn diff_live(
+    proposal: &Proposal,
+    preview: &Preview<'_>,
+    mut findings: PreviewFindings,
+    DiffArgs { directory, exit_code, machines, secrets, .. }: &DiffArgs,
+    out: &mut Out,
+) -> CommandResult {
+    let Proposal { operator, desired, members, snapshot, change, planned, .. } = proposal;
+    // `apply` would send such a change to no machine.
+    if !findings.faults.is_empty() {
+        print(out, directory.json, &json!({"faults": findings.faults, "warnings": findings.warnings}), "");
+        return Err(MeshError::Refused(findings.faults));
+    }
+
+    let mut warnings = rolled_back_messages(planned.iter().filter(|(_, module)| module.was_rolled_back));
+    if !directory.no_prune && !proposal.leftovers().is_empty() {
+        let warning = "the mesh has groups, assignments or values that are not in the directory, so `apply` \
+            needs --prune or --no-prune; this preview keeps them";
+        warnings.push(warning.to_owned());
+    }
+    warn(&warnings);
+    findings.warnings.extend(warnings);
+
+    let before = snapshot.declared();
+    let set = secrets.read_values()?;
+    let after = SecretReaders::new(&change.after);
+    let has_given_secrets = !set.is_empty() || !secrets.deleted.is_empty();
+    let stored = if has_given_secrets || !after.is_empty() { secret_names(operator).await } else { None };
+    let registered = if has_given_secrets {
+        registered_keys(operator).await.filter(|_| stored.is_some()).ok_or(MeshError::NoVault)?
+    } else {
+        BTreeMap::new()
+    };
+    let secrets = ProposedSecrets {
+        before: SecretReaders::new(&before),
+        after,
+        stored,
+        set,
+        registered,
+        deleted: &secrets.deleted,
+    };
+
+    let nodes =
+        if machines.is_empty() { preview.affected_machines() } else { machines.iter().cloned().collect() };
+    let archives = preview.pack_archives(&nodes, desired.archives(Some(&operator.connections.mesh))).await;
+    let live = operator.preview_live(&nodes, members, |node, keys| {
+        let mut proposal = preview.proposal(node, change, &archives)?;
+        proposal.inputs.secrets = secrets.of(keys)?;
+        Ok(proposal)
+    });
+    let live = live.await?;
+
+    let value = json!({"live": live, "faults": findings.faults, "warnings": findings.warnings});
+    print(out, directory.json, &value, &describe_live(&live));
+    Ok(if *exit_code && live.differing > 0 { Exit::Failure } else { Exit::Success })
 }
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {

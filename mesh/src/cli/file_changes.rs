@@ -10,7 +10,7 @@ use super::site::escaped;
 use crate::operator::preview::{FileAction, FileChange, Ownership, machine_names};
 
 /// Number of different changes that are shown for one path.
-const MAX_VARIANTS: usize = 10;
+pub(super) const MAX_VARIANTS: usize = 10;
 
 /// `changes` are sorted by path.
 pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {

@@ -16,6 +16,7 @@ mod groups;
 mod init;
 mod joining;
 mod kind;
+mod live_changes;
 mod machines;
 mod modules;
 mod own_broker;

@@ -127,7 +127,7 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
     }
 
     let mut preview = site.preview().await;
-    preview.narrow(&args.node);
+    preview.narrow(std::slice::from_ref(&args.node));
     let found = site.review(&preview);
     let machine = preview.machine(&args.node);
     warn(&found.warnings);

@@ -207,6 +207,13 @@ pub(super) async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>
     Some(values.into_iter().map(|(name, _)| name).collect())
 }
 
+/// The public keys that the vault has registered, by account. `None` if it doesn't respond.
+pub(super) async fn registered_keys(operator: &Operator) -> Option<BTreeMap<String, String>> {
+    let reply = ask_remote(operator, &AdminRequest::Keys.into()).await.or_log("list the vault's keys")?;
+    let AdminReply::Keys(keys) = reply else { return None };
+    Some(keys.into_iter().collect())
+}
+
 /// The names of the secrets that are being rolled out.
 pub(super) async fn staged_names(operator: &Operator) -> Result<BTreeSet<String>, MeshError> {
     let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;

@@ -1,22 +1,47 @@
-//! The part of `diff` that shows what a change of secrets would do. It never reads a value.
+//! The part of `diff` that shows what a change of secrets would do. Only `--live` reads a value.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::vault::SecretName;
 
+use super::secret_input::TrimArgs;
 use super::site::escaped;
+use crate::error::MeshError;
 use crate::operator::preview::{SecretPreview, machine_names};
+use crate::vault::SecretValue;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SecretDiffArgs {
     /// Also show which machines and files a new value of this secret would affect; may be given more than
-    /// once. FILE is not read
-    #[arg(long = "secret", value_name = "NAME[=FILE]", value_parser = secret_name)]
-    pub set: Vec<String>,
+    /// once. FILE is only read with --live
+    #[arg(long = "secret", value_name = "NAME[=FILE]", value_parser = secret_and_file)]
+    set: Vec<(String, Option<PathBuf>)>,
     /// Also show what `vault delete` of this secret would do; may be given more than once
     #[arg(long = "without-secret", value_name = "NAME", value_parser = secret_name)]
     pub deleted: Vec<String>,
+    #[command(flatten)]
+    trim: TrimArgs,
+}
+
+impl SecretDiffArgs {
+    pub(super) fn set_names(&self) -> impl Iterator<Item = &String> {
+        self.set.iter().map(|(name, _)| name)
+    }
+
+    /// The secrets that would be set, with the values of those that have a file.
+    pub(super) fn read_values(&self) -> Result<BTreeMap<String, Option<SecretValue>>, MeshError> {
+        let files = self.set.iter().filter_map(|(name, file)| Some((name.clone(), file.clone()?)));
+        let values = self.trim.read_files(&files.collect::<Vec<_>>())?;
+
+        let without_value = self.set_names().map(|name| (name.clone(), None));
+        Ok(without_value.chain(values.into_iter().map(|(name, value)| (name, Some(value)))).collect())
+    }
+}
+
+fn secret_and_file(text: &str) -> Result<(String, Option<PathBuf>), String> {
+    Ok((secret_name(text)?, text.split_once('=').map(|(_, file)| file.into())))
 }
 
 fn secret_name(text: &str) -> Result<String, String> {

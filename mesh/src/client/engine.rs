@@ -12,9 +12,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quartermaster_mesh_proto::engine_socket::{
     Body, CheckReply, Failure, Op, PROTOCOL, RemainingModules, RemainingReply, Reply, Request, RequestCode,
-    RevisionNotice, Write, Written,
+    RevisionNotice, SealedReply, Write, Written,
 };
 use quartermaster_mesh_proto::health::Observation;
+use quartermaster_mesh_proto::live_preview::{PreviewReply, RenderedPreview};
 use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -40,6 +41,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a reply. A command may take a minute, and several may be processed before this request.
 const REPLY_TIMEOUT: Duration = Duration::from_mins(5);
+/// Timeout for a preview. Its operator has given up by then.
+const PREVIEW_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for a reply, including the time in the queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_mins(15);
 
@@ -198,6 +201,20 @@ pub(super) async fn remaining_modules(socket: &Path, node: &str) -> Option<Remai
         .or_log("read the engine's reply")?
         .or_log("read the engine's reply")??;
     RemainingReply::read(&line)
+}
+
+/// Asks what an operator's change would do. Returns `None` if the engine doesn't reply.
+pub(super) async fn ask_for_preview(
+    socket: &Path,
+    node: &str,
+    preview: RenderedPreview,
+) -> Option<PreviewReply> {
+    let exchange = async {
+        let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
+        session.send(Op::Preview { preview }).await.or_log("send a request to the engine")?;
+        SealedReply::read(&session.lines.next().await.or_log("read the engine's reply")??)
+    };
+    timeout(PREVIEW_TIMEOUT, exchange).await.or_log("read the engine's reply")?
 }
 
 /// Why a connection ended.

@@ -15,6 +15,7 @@ mod engine;
 mod lookup;
 mod mirrors;
 mod module;
+mod preview;
 mod records;
 mod removals;
 mod restore;

@@ -300,9 +300,16 @@ pub(crate) struct DatabaseStore {
     /// `None` after a failed write. The database refuses all further writes until it is opened again.
     handle: Option<Database>,
     database: EngineDatabase,
+    /// It only serves to plan a change that is not carried out, so it saves no file and creates no key.
+    is_preview: bool,
 }
 
 impl DatabaseStore {
+    /// A copy in memory with which planning leaves no trace on disk.
+    pub(crate) fn for_preview(&self) -> Self {
+        Self { path: self.path.clone(), handle: None, database: self.database.clone(), is_preview: true }
+    }
+
     /// Opens the database at `path`, or creates it with mode 0600. Checks the integrity of the whole file.
     pub(crate) fn open(path: &Path) -> Result<Self, DatabaseError> {
         let file = |source| DatabaseError::File { path: path.display().to_string(), source };
@@ -337,7 +344,7 @@ impl DatabaseStore {
 
         let database = read(&handle, path)?;
         Self::keep_unreadable(&handle, &database.unreadable)?;
-        Ok(Self { path: path.to_owned(), handle: Some(handle), database })
+        Ok(Self { path: path.to_owned(), handle: Some(handle), database, is_preview: false })
     }
 
     fn keep_unreadable(handle: &Database, rows: &[UnreadableRow]) -> Result<(), DatabaseError> {

@@ -17,6 +17,7 @@ mod originals;
 mod ownership;
 mod pending;
 mod placement;
+mod preview;
 mod removal;
 mod rollback;
 mod staging;

@@ -284,7 +284,10 @@ fn sync_directories(
 }
 
 /// Chooses the backup of a job's file, and says how to undo the job. Returns `None` if it changes nothing.
-fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<UndoStep>, FileFailure> {
+pub(super) fn undo_step(
+    job: &mut Job,
+    directories: &mut DirectoryCache,
+) -> Result<Option<UndoStep>, FileFailure> {
     if !job.changes_file() {
         return Ok(None);
     }

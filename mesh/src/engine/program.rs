@@ -149,6 +149,20 @@ impl SystemRunner {
         })
     }
 
+    /// Why a program can't be run, if that is so. One that `is_declared` by a module needn't exist yet.
+    pub(super) fn why_no_command(&self, program: &str, is_declared: bool) -> Option<&'static str> {
+        refusal(self.commands.as_deref(), program).or_else(|| {
+            let is_usable = is_declared || rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_ok();
+            (!is_usable).then_some("the command does not exist on this machine, or is not executable")
+        })
+    }
+
+    /// Why a `validate` command can't be run, if that is so.
+    pub(super) fn why_no_validator(&self, words: &[String]) -> Option<&'static str> {
+        let program = self.commands.clone().unwrap_or_default().join(words.first()?);
+        self.why_no_command(&program.to_string_lossy(), false)
+    }
+
     /// Returns the state of the units in these actions, and runs the module's command for health checks if
     /// there is one. Each start of a unit is a new *invocation*, so comparing two results reveals a restart.
     pub async fn check(&self, actions: &[OnChange], check: &[String]) -> ProgramHealth {

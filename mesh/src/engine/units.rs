@@ -139,6 +139,11 @@ impl UnitManager {
             && self.systemctl.show(unit).await.is_ok_and(|state| state.is_inactive())
     }
 
+    /// Whether the unit is inactive without having failed. False if that can't be found out.
+    pub(super) async fn is_idle(&self, unit: &str) -> bool {
+        self.systemctl.show(unit).await.is_ok_and(|state| state.get("ActiveState") == "inactive")
+    }
+
     /// Whether the unit has no file. It may still be running.
     pub(super) async fn is_missing(&self, unit: &str) -> bool {
         self.systemctl.is_available()

@@ -16,6 +16,7 @@ mod declare;
 mod jinja_rules;
 mod kind;
 mod links;
+pub(crate) mod live;
 mod members;
 mod migrate;
 mod nats_conf;

@@ -60,6 +60,10 @@ async fn the_controllers_key_is_replaced_without_touching_machines() {
     }
     team.ok("config set @web app title third").await;
     Fleet::all_have(&machines, "third two").await;
+
+    // Machines that joined under the old key answer a live preview.
+    team.ok("export exported").await;
+    team.ok("diff exported --live --exit-code --machine web1").await;
 }
 
 #[tokio::test]

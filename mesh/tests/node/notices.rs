@@ -215,7 +215,7 @@ async fn stalled_broker_causes_no_consumers_slow() {
 async fn bench_compares_two_sizes_slow() {
     let mut lab = tokio::process::Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap());
     lab.args(
-        "bench-mesh --grow-from 1 --machines 3 --modules 2 --values 2 --phases change,status --json"
+        "bench-mesh --grow-from 1 --machines 3 --modules 2 --values 2 --phases change,status,preview --json"
             .split(' '),
     );
     lab.args(["--time-limit", "90", "--nats-server"]).arg(quartermaster_test_support::require::nats_server());
@@ -226,4 +226,7 @@ async fn bench_compares_two_sizes_slow() {
     let applied = rows.iter().filter(|row| row["what"] == "status: machines that are applied");
     let figures: Value = applied.map(|row| json!([row["measured"], row["growth"]])).collect();
     assert_eq!(figures, json!([[1.0, null], [3.0, 3.0]]));
+
+    let previewed = rows.iter().filter(|row| row["what"] == "live preview: files that differ");
+    assert_eq!(previewed.map(|row| row["measured"].clone()).collect::<Value>(), json!([2.0, 6.0]));
 }

@@ -157,6 +157,18 @@ async fn mesh_delivers_changes_throughout_its_upgrade() {
         team.program.clone_from(&old);
         deliver(&team, &process.replace(' ', "-")).await;
         expect_versions(&team, versions).await;
+
+        team.program.clone_from(&new);
+        let [_, _, machines @ ..] = versions;
+        let too_old: Vec<_> = MACHINES
+            .iter()
+            .zip(machines)
+            .filter(|(_, version)| *version == OLD)
+            .map(|(name, _)| name)
+            .collect();
+        let expected =
+            if too_old.is_empty() { json!([]) } else { json!([{"machines": too_old, "state": "too-old"}]) };
+        assert_eq!(team.json("diff site --live").await["live"]["unanswered"], expected, "{process}");
     }
 
     team.program = new;

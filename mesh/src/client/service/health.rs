@@ -26,13 +26,14 @@ use tokio::time::Instant;
 
 use super::programs::{observe, planned_programs};
 use super::requests::answer_all;
-use super::{Settings, status_poll};
+use super::{Settings, preview, status_poll};
 use crate::broker::BrokerConnection;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
 use crate::local::tasks::TaskError;
 use crate::logged::OrLog as _;
+use crate::signer::SigningNkey;
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
 /// it has.
@@ -44,19 +45,29 @@ pub(super) async fn serve_health(
     node: Arc<Node>,
     connection: BrokerConnection,
     settings: Settings,
+    machine_key: SigningNkey,
 ) -> Result<(), TaskError> {
     let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
     let subscribe = || async { connection.client().subscribe(subject.clone()).await.or_log("subscribe") };
-    answer_all(subscribe, |message| answer(&node, &connection, &settings, message)).await;
+    answer_all(subscribe, |message| answer(&node, &connection, &settings, &machine_key, message)).await;
     Ok(())
 }
 
-async fn answer(node: &Node, connection: &BrokerConnection, settings: &Settings, message: Message) {
+async fn answer(
+    node: &Node,
+    connection: &BrokerConnection,
+    settings: &Settings,
+    machine_key: &SigningNkey,
+    message: Message,
+) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
     let Some(request) = decode::<HealthRequest>(&message.payload).or_log("read a request") else { return };
 
-    let body = if let Some(known) = request.known {
+    let body = if let Some(envelope) = request.preview {
+        let pins = connection.trusted(&settings.pins);
+        encode(&Box::pin(preview::reply(node, settings, &pins, machine_key, *envelope)).await)
+    } else if let Some(known) = request.known {
         encode(&status_poll::recheck(node, connection.trusted(&settings.pins), known))
     } else if request.status_poll {
         encode(&status_poll::reply(node, connection.trusted(&settings.pins), &request.declared))

@@ -8,6 +8,7 @@ pub(super) mod health;
 mod hints;
 mod keys;
 mod metrics;
+mod preview;
 mod programs;
 mod requests;
 pub(crate) mod status;
@@ -309,8 +310,8 @@ async fn prepare(
         mirror_registry(node, connection, settings.pins)
     });
     tasks.add("buckets", &shared, |(node, connection, _)| mirror_buckets(node, connection));
-    tasks
-        .add("vault", &shared, move |(node, connection, _)| ask_vault(node, connection, machine_key.clone()));
+    let vault_key = machine_key.clone();
+    tasks.add("vault", &shared, move |(node, connection, _)| ask_vault(node, connection, vault_key.clone()));
     tasks.add("removals", &shared, |(node, _, settings)| follow_removals(node, settings.socket));
     tasks.add("modules", &node, run_modules);
 
@@ -330,7 +331,9 @@ async fn prepare(
     // Rollouts ask a machine for the health of its modules. Credentials without a JWT belong to a broker with
     // a fixed list of users, and such a mesh has no rollouts.
     if credentials.jwt.is_some() {
-        tasks.add("health", &shared, |(node, connection, settings)| serve_health(node, connection, settings));
+        tasks.add("health", &shared, move |(node, connection, settings)| {
+            serve_health(node, connection, settings, machine_key.clone())
+        });
         tasks.add("programs", &shared, |(node, _, settings)| watch_programs(node, settings.socket));
     }
     tasks.add("status", &shared, |(node, connection, settings)| {

@@ -313,6 +313,10 @@ impl DatabaseStore {
     }
 
     fn seal(&self, bytes: &[u8]) -> Result<SealedBytes, FileFailure> {
+        if self.is_preview {
+            return Ok(String::new().into());
+        }
+
         let sealed = DatabaseKey::beside(&self.path).seal_bytes(bytes).map_err(|error| {
             FileFailure::new(FileCode::Io, format!("saving the file's previous content: {}", causes(&error)))
         })?;

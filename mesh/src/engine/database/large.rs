@@ -89,6 +89,14 @@ impl DatabaseStore {
 
     /// Returns the name of the copy, once it is on disk.
     fn copy_large(&self, source: &File) -> io::Result<String> {
+        if self.is_preview {
+            let mut hash = Sha256::new();
+            for chunk in chunks(source, CHUNK_BYTES) {
+                hash.update(chunk?);
+            }
+            return Ok(hex::encode(hash.finalize()));
+        }
+
         let directory = self.large_directory();
         let (copy, name) = self.encrypt_into(&directory, source)?;
         durable::persist(copy, &directory.join(&name))?;

@@ -27,6 +27,14 @@ impl Accounts {
         name.parse().or_else(|_| existing("group", name, self.0.group(name)).map(|group| group.gid))
     }
 
+    /// The names of a user and a group, or else their IDs.
+    pub(crate) fn names(&self, user: u32, group: u32) -> (String, String) {
+        let (user, group) = (user.to_string(), group.to_string());
+        let user_name = self.0.user(&user).or_log("look up a user").flatten().map(|found| found.name);
+        let group_name = self.0.group(&group).or_log("look up a group").flatten().map(|found| found.name);
+        (user_name.unwrap_or(user), group_name.unwrap_or(group))
+    }
+
     /// The primary group of a user, or `None` if `user` is not a known name.
     pub(crate) fn group_of(&self, user: &str) -> Option<u32> {
         if user.parse::<u32>().is_ok() {

@@ -7,6 +7,7 @@ mod accounts;
 mod backup;
 mod candidates;
 mod directory;
+mod exposure;
 mod extended;
 mod file;
 
@@ -18,6 +19,7 @@ pub(crate) use candidates::{
     CandidateDirectory, directories_between, first_path_in_existing_directory, missing_directories,
 };
 pub(crate) use directory::{DirectoryCache, OpenDirectory};
+pub(crate) use exposure::is_reachable_by_all;
 pub(crate) use file::{
     ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,
 };

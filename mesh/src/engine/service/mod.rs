@@ -16,6 +16,7 @@ mod mirror;
 mod notices;
 mod notify;
 mod objections;
+mod preview;
 mod queues;
 mod removals;
 mod replaced;
@@ -27,8 +28,8 @@ mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -43,6 +44,7 @@ use tokio::time::Instant;
 
 use self::notify::FailedAction;
 use self::objections::Objections;
+use self::preview::{AnsweredRequests, PreviewTrust};
 use self::queues::Queues;
 use self::replaced::ReplacedTexts;
 #[cfg(test)]
@@ -104,6 +106,9 @@ struct Engine {
     replaced_texts: Mutex<ReplacedTexts>,
     /// Why the database couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
+    /// Only set if the plans come from the broker.
+    preview_trust: OnceLock<PreviewTrust>,
+    answered_previews: Mutex<AnsweredRequests>,
     /// Dropped last. Signals that the database is closed.
     _closing: oneshot::Sender<()>,
 }

@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use quartermaster_mesh_proto::engine_socket::{
     Body, CheckReply, Failure, Hello, LIMITS, Op, PROTOCOL, RemainingReply, Reply, Request, RequestCode,
+    SealedReply,
 };
 use quartermaster_mesh_proto::version::ProgramVersion;
 use tokio::io::AsyncWriteExt as _;
@@ -167,6 +168,10 @@ async fn answer(id: u64, op: Op, engine: Arc<Engine>) -> Vec<u8> {
             Err(failure) => Body::Failed(failure),
         },
         Op::Remaining => return RemainingReply::new(id, engine.remaining().await).encode(),
+        Op::Preview { preview } => match engine.preview(preview).await {
+            Ok(sealed) => return SealedReply::encode(id, sealed),
+            Err(reason) => failed(RequestCode::Other, reason),
+        },
         Op::Revision { notice } => detached(engine.notice(notice)).await,
         Op::Write(request) => detached(engine.write(request)).await,
     };

@@ -6,11 +6,12 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_common::clock::now;
 use quartermaster_common::durable;
 use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
 use quartermaster_mesh_proto::engine_socket::FileFailure;
@@ -19,6 +20,7 @@ use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use super::mirror::{MirrorSource, check_format, follow_assignments};
+use super::preview::{AnsweredRequests, PreviewTrust};
 use super::queues::Queues;
 use super::requests::serve;
 use super::sources::follow_directory;
@@ -237,6 +239,8 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         postponed: Mutex::default(),
         replaced_texts: Mutex::default(),
         removal_error: Mutex::default(),
+        preview_trust: OnceLock::new(),
+        answered_previews: Mutex::new(AnsweredRequests::new(now())),
         _closing: closing,
     });
 
@@ -260,7 +264,12 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
             });
         }
         PlanSource::Mirror { connection, pins } => {
+            let credentials = connection.credentials.clone();
             let (connection, _) = Membership::connect(connection, &pins, &state, &mut tasks).await?;
+            if let Some(credentials) = credentials {
+                let trust = PreviewTrust { connection: connection.clone(), pins: pins.clone(), credentials };
+                engine.preview_trust.get_or_init(|| trust);
+            }
             if let Some(connected) = connected {
                 tasks.add("connection", &connection, move |connection| {
                     connection.export_connection(connected.clone())

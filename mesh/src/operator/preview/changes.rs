@@ -13,11 +13,8 @@ use serde::Serialize;
 
 use super::dummy_values::PreviewText;
 use super::machine::{MachinePreview, PreviewFile};
-use super::unified::unified;
 use crate::operator::Removal;
-
-/// Unchanged lines around a change.
-const CONTEXT: usize = 3;
+use crate::unified::{CONTEXT, unified};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -317,7 +314,7 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
     found
 }
 
-fn notification(on_change: &OnChange) -> String {
+pub(crate) fn notification(on_change: &OnChange) -> String {
     match on_change {
         OnChange::Restart { unit, .. } => format!("restart {unit}"),
         OnChange::Reload { unit, .. } => format!("reload {unit}"),

@@ -17,18 +17,19 @@ mod names;
 mod pitfalls;
 mod plans;
 mod problems;
+mod proposal;
 mod secrets;
-mod unified;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use changes::{FileAction, FileChange, Ownership};
+pub(crate) use changes::{FileAction, FileChange, Ownership, notification};
 pub(crate) use guard::{check_direct_write, check_rendered_files};
 pub(crate) use machine::MachinePreview;
 pub(crate) use names::machine_name_warnings;
 pub(crate) use plans::Archives;
 pub(crate) use problems::{PreviewFindings, machine_names};
+pub(crate) use proposal::MachineProposal;
 use quartermaster_mesh_proto::plan::{Contents, FilePlan};
 use quartermaster_mesh_render::render::Consumers;
 pub(crate) use secrets::{SecretPreview, SecretReaders};
@@ -43,6 +44,8 @@ use crate::control::state::{DeclaredState, Snapshot};
 pub(crate) struct Preview<'a> {
     modules: &'a BTreeMap<String, ModuleChange>,
     machines: BTreeSet<&'a str>,
+    /// The modules with a rollout under way before the change.
+    rolling_out: BTreeSet<&'a str>,
     plans: Plans,
     before: (MeshView<'a>, Consumers),
     after: (MeshView<'a>, Consumers),
@@ -59,7 +62,9 @@ impl<'a> Preview<'a> {
         modules: &'a BTreeMap<String, ModuleChange>,
         archives: Archives<'_>,
     ) -> Self {
-        Self::between(MeshView::of(snapshot), modules, archives).await
+        let names = snapshot.modules.keys().map(String::as_str);
+        let rolling_out = names.filter(|name| snapshot.rollouts(name).active().is_some()).collect();
+        Self { rolling_out, ..Self::between(MeshView::of(snapshot), modules, archives).await }
     }
 
     async fn between(
@@ -112,12 +117,12 @@ impl<'a> Preview<'a> {
             let consumers = plans.consumers(&view);
             (view, consumers)
         });
-        Self { modules, machines, plans, before, after }
+        Self { modules, machines, rolling_out: BTreeSet::new(), plans, before, after }
     }
 
     /// Leaves out all other machines.
-    pub(crate) fn narrow(&mut self, node: &str) {
-        self.machines.retain(|other| *other == node);
+    pub(crate) fn narrow(&mut self, nodes: &[String]) {
+        self.machines.retain(|other| nodes.iter().any(|node| node == other));
     }
 
     fn machine_before<'p>(&'p self, node: &'p str) -> MachinePreview<'p> {

@@ -146,7 +146,7 @@ impl Plans {
 
 impl Archives<'_> {
     /// The error is the reason for a warning.
-    async fn get(self, plan: &TemplatesPlan) -> Result<Templates, String> {
+    pub(super) async fn get(self, plan: &TemplatesPlan) -> Result<Templates, String> {
         if let Some(templates) = self.known.get(&plan.digest) {
             return Ok(templates.clone());
         }

@@ -118,11 +118,25 @@ impl<'a> SecretReaders<'a> {
         self.readers_by_secret.is_empty()
     }
 
+    /// The general names of the secrets that a machine reads.
+    pub(crate) fn read_by(&self, node: &str) -> impl Iterator<Item = &String> {
+        self.readers_by_secret.iter().filter(move |(_, readers)| readers.contains(node)).map(|(name, _)| name)
+    }
+
+    pub(crate) fn has_same_groups(&self, other: &SecretReaders<'_>, node: &str) -> bool {
+        self.targets.get(node) == other.targets.get(node)
+    }
+
     /// The name under which a machine finds a secret among the `stored` ones.
-    fn source(&self, general_name: &str, node: &str, stored: &BTreeSet<String>) -> Option<String> {
+    pub(crate) fn source(&self, general_name: &str, node: &str, stored: &BTreeSet<String>) -> Option<String> {
+        self.candidates(general_name, node).into_iter().find(|name| stored.contains(name))
+    }
+
+    /// The names under which a machine looks for a secret, the most specific first.
+    pub(crate) fn candidates(&self, general_name: &str, node: &str) -> Vec<String> {
         let groups = self.targets.get(node).iter().filter(|target| *target != node && *target != ALL);
         let groups: Vec<_> = groups.cloned().collect();
-        secret_names(general_name, node, &groups).into_iter().find(|name| stored.contains(name))
+        secret_names(general_name, node, &groups)
     }
 
     /// What happens if this name is set or deleted in a vault that has the `stored` ones.

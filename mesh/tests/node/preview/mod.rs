@@ -1,6 +1,7 @@
 //! Changes before they are applied: `check`, `render`, the files in `diff`, and what is refused.
 
 mod diffs;
+mod live;
 mod mistakes;
 mod offline;
 mod pitfalls;

@@ -39,7 +39,7 @@ pub struct MeshBenchArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5))]
     brokers: u8,
     /// What to measure, in this order; the machines always join first
-    #[arg(long, value_delimiter = ',', default_value = "join,change,one,idle,status,rollback")]
+    #[arg(long, value_delimiter = ',', default_value = "join,change,one,idle,status,preview,rollback")]
     phases: Vec<MeshPhase>,
     /// Seconds without changes, to measure idle load
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]

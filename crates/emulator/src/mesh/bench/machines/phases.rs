@@ -54,6 +54,8 @@ pub(super) enum MeshPhase {
     Idle,
     /// An operator runs `status`
     Status,
+    /// An operator compares a change of every file with all machines, with `diff --live`
+    Preview,
     /// A bad secret is rolled out and then rolled back
     Rollback,
     /// The brokers are suspended, and all machines must recover by themselves
@@ -104,6 +106,7 @@ impl<'a> Measurement<'a> {
                 MeshPhase::One => self.change_one().await?,
                 MeshPhase::Idle => self.idle(args.idle).await,
                 MeshPhase::Status => self.status().await?,
+                MeshPhase::Preview => self.preview().await?,
                 MeshPhase::Rollback => self.roll_back().await?,
                 MeshPhase::Stall => self.stall(args.stall).await?,
             }
@@ -137,7 +140,7 @@ impl<'a> Measurement<'a> {
 
     /// Writes the modules and their values, and assigns them to the group before any machine has joined.
     async fn declare(&mut self) -> Result<(), LabError> {
-        self.size.write(&self.mesh.dir.join("declared")).map_err(LabError::setup("the modules"))?;
+        self.size.write(&self.mesh.dir.join("declared"), "").map_err(LabError::setup("the modules"))?;
 
         // The brokers of a cluster first elect a leader.
         let began = Instant::now();
@@ -249,6 +252,23 @@ impl<'a> Measurement<'a> {
         self.add_figure("status, s", (began.elapsed() / STATUS_RUNS).as_secs_f64());
         self.add_figure("status: machines that are applied", fewest as f64);
         self.stop_counting("", STATUS_RUNS);
+        Ok(())
+    }
+
+    /// The directory has new templates, so that each machine gets archives and every file differs.
+    async fn preview(&mut self) -> Result<(), LabError> {
+        let directory = self.mesh.dir.join("proposed");
+        self.size.write(&directory, "# proposed\n").map_err(LabError::setup("the modules"))?;
+
+        let began = self.start_counting("preview");
+        let output = self.mesh.run("diff proposed --live --no-prune --json").await?;
+        self.add_figure("live preview, s", began.elapsed().as_secs_f64());
+
+        let output: Value = serde_json::from_str(&output).unwrap_or_default();
+        let changes = output.pointer("/live/files").and_then(Value::as_array).into_iter().flatten();
+        let files: usize = changes.filter_map(|change| Some(change.get("machines")?.as_array()?.len())).sum();
+        self.add_figure("live preview: files that differ", files as f64);
+        self.stop_counting("", 1);
         Ok(())
     }
 

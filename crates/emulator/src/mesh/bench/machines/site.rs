@@ -46,19 +46,24 @@ impl SiteSize {
         (machine.join(format!("root/etc/{module}.conf")), lines.join("\n"))
     }
 
-    /// Writes the modules and the declaration into a directory for `quartermaster-mesh apply`.
-    pub(super) fn write(self, directory: &Path) -> io::Result<()> {
+    /// Writes the modules and the declaration into a directory for `quartermaster-mesh apply`. Each template begins
+    /// with `header`.
+    pub(super) fn write(self, directory: &Path, header: &str) -> io::Result<()> {
         let modules = directory.join("modules");
         // A rollout gives a change to a few machines at a time. Short waits keep the measurement short.
         let rollout = json!({"min_healthy_time": "2s", "offline_timeout": "10s"});
-        write_app(&modules, &self.template("${config:title} ${secret:password}"), rollout)?;
+        write_app(
+            &modules,
+            &self.template(&format!("{header}${{config:title}} ${{secret:password}}")),
+            rollout,
+        )?;
 
         for name in self.other_modules() {
             let dir = modules.join(&name);
             let file =
                 json!({"path": format!("/etc/{name}.conf"), "template": "t", "owner-at-runtime": "owned"});
             fs::create_dir_all(dir.join("templates"))?;
-            fs::write(dir.join("templates/t"), self.template(&format!("${{config:title}} {name}")))?;
+            fs::write(dir.join("templates/t"), self.template(&format!("{header}${{config:title}} {name}")))?;
             fs::write(dir.join("module.json"), json!({"files": [file]}).to_string())?;
         }
 

@@ -4,12 +4,15 @@ use std::collections::HashSet;
 
 use diffy::DiffOptions;
 
+/// Unchanged lines around a change.
+pub(crate) const CONTEXT: usize = 3;
+
 /// The search for the shortest diff takes quadratic time. With more changed lines, the whole text is
 /// replaced.
 const MAX_CHANGED: usize = 5_000;
 
 /// `None` is a file that doesn't exist. Equal texts have an empty diff.
-pub(super) fn unified(path: &str, old: Option<&str>, new: Option<&str>, context: usize) -> String {
+pub(crate) fn unified(path: &str, old: Option<&str>, new: Option<&str>, context: usize) -> String {
     let old_text = old.unwrap_or_default();
     let new_text = new.unwrap_or_default();
     if old_text == new_text {
