@@ -198,6 +198,7 @@ pub struct PathChange {
     /// `None` if there is nothing at the path.
     pub before: Option<NamedAttributes>,
     pub after: Option<NamedAttributes>,
+    /// Only a regular file has content.
     pub content: ContentChange,
     /// A unified diff, if `content` is [`ContentChange::Shown`].
     pub diff: Option<String>,
@@ -217,6 +218,8 @@ impl PathChange {
 pub enum PathKind {
     File,
     Directory,
+    /// The path becomes a symbolic link, or one is deleted.
+    Link,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -251,6 +254,9 @@ pub struct NamedAttributes {
     pub group: String,
     /// Four octal digits.
     pub mode: String,
+    /// Where a symbolic link points.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -96,6 +96,7 @@ fn heading(change: &PathChange, machines: &BTreeSet<String>) -> String {
     let kind = match change.kind {
         PathKind::File => "",
         PathKind::Directory => "the directory ",
+        PathKind::Link => "the link ",
     };
 
     let mut notes = vec![change.module.clone()];
@@ -109,6 +110,20 @@ fn heading(change: &PathChange, machines: &BTreeSet<String>) -> String {
 }
 
 fn attribute_notes(change: &PathChange) -> Vec<String> {
+    let [old_target, new_target] = [&change.before, &change.after].map(|side| side.as_ref()?.target.as_ref());
+    match (old_target, new_target) {
+        (Some(old), Some(new)) if old != new => return vec![format!("target {old} → {new}")],
+        (None, Some(new)) if change.before.is_some() => {
+            return vec![format!("target {new}, in place of a file")];
+        }
+        (None, Some(target)) => return vec![format!("target {target}")],
+        (Some(old), None) => {
+            let Some(new) = &change.after else { return vec![format!("target {old}")] };
+            return vec![format!("{}:{} {}, in place of a link to {old}", new.owner, new.group, new.mode)];
+        }
+        _ => {}
+    }
+
     let Some(after) = &change.after else { return Vec::new() };
     let Some(before) = &change.before else {
         return vec![format!("{}:{} {}", after.owner, after.group, after.mode)];

@@ -160,12 +160,6 @@ impl SystemRunner {
         })
     }
 
-    /// Why a `validate` command can't be run, if that is so.
-    pub(super) fn why_no_validator(&self, words: &[String]) -> Option<&'static str> {
-        let program = self.commands.clone().unwrap_or_default().join(words.first()?);
-        self.why_no_command(&program.to_string_lossy(), false)
-    }
-
     /// Returns the state of the units in these actions, and runs the module's command for health checks if
     /// there is one. Each start of a unit is a new *invocation*, so comparing two results reveals a restart.
     pub async fn check(&self, actions: &[OnChange], check: &[String]) -> ProgramHealth {

@@ -2,7 +2,7 @@
 //!
 //! This is the only place that puts the content of a file into a reply. It does so only if every local user can
 //! read the file, and it has no secret, both before and after the change. Of other files it tells whether they differ,
-//! and their attributes, but no size, digest or line.
+//! and their attributes, but no size, digest or line. The target of a symbolic link is an attribute, and is never opened.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -121,9 +121,11 @@ impl<'a> Describer<'a> {
 
     /// A path that stays as it is. It isn't looked at, because it may be outside of the engine's roots by now.
     fn add_release(&mut self, job: &Job, facts: &JobFacts<'_>) {
-        let is_directory =
-            job.previous.as_ref().is_some_and(|entry| entry.record.write == WriteMode::Directory);
-        let kind = if is_directory { PathKind::Directory } else { PathKind::File };
+        let kind = match job.previous.as_ref().map(|entry| &entry.record.write) {
+            Some(WriteMode::Directory) => PathKind::Directory,
+            Some(WriteMode::Link(_)) => PathKind::Link,
+            _ => PathKind::File,
+        };
         let change = self.change(&job.path, kind, None, None, facts);
         self.paths.push(PathChange { action: PathAction::Leave, note: job.note.clone(), ..change });
     }
@@ -160,20 +162,38 @@ impl<'a> Describer<'a> {
         let accounts = &self.writer.accounts;
         let (owner, group) =
             self.names.entry((user, group)).or_insert_with(|| accounts.names(user, group)).clone();
-        NamedAttributes { owner, group, mode: format!("{mode:04o}") }
+        NamedAttributes { owner, group, mode: format!("{mode:04o}"), target: None }
     }
 
     /// Returns `None` if nothing is known to change.
     fn file_change(&mut self, job: &Job, facts: &JobFacts<'_>) -> Result<Option<PathChange>, FileFailure> {
         let mut directories = DirectoryCache::default();
-        let existing = if job.is_blocked_by_old_files { None } else { directories.existing(&job.path)? };
+        let (old_link, existing) = if job.is_blocked_by_old_files {
+            (None, None)
+        } else if let Some(link) = directories.link(&job.path)? {
+            (Some(link), None)
+        } else {
+            (None, directories.existing(&job.path)?)
+        };
         let before = existing.as_ref().map(|file| file.attributes);
+        let before = before.or_else(|| old_link.as_ref().map(|link| link.attributes));
         let after = job.content.as_ref().map(|file| file.attributes);
-        if before == after && (before.is_none() || !facts.is_known) {
+        if before == after && old_link.is_none() && (before.is_none() || !facts.is_known) {
             return Ok(None);
         }
 
-        let mut change = self.change(&job.path, PathKind::File, before, after, facts);
+        let is_link = job.content.as_ref().map_or(old_link.is_some(), |new| new.is_link);
+        let kind = if is_link { PathKind::Link } else { PathKind::File };
+        let mut change = self.change(&job.path, kind, before, after, facts);
+        set_target(&mut change.before, old_link.as_ref().map(|link| &link.target));
+        set_target(
+            &mut change.after,
+            job.content.as_ref().filter(|new| new.is_link).map(|link| &link.content),
+        );
+        if is_link && existing.is_none() {
+            return Ok(Some(change));
+        }
+
         if !facts.is_known {
             change.content = ContentChange::NotCompared;
             return Ok(Some(change));
@@ -200,7 +220,8 @@ impl<'a> Describer<'a> {
             return Err(ContentChange::Secret);
         }
 
-        let is_public_after = job.content.as_ref().is_none_or(|file| file.attributes.lets_all_read());
+        let new = job.content.as_ref().filter(|new| !new.is_link);
+        let is_public_after = new.is_none_or(|file| file.attributes.lets_all_read());
         let gets_private_directory = self.declared_directories.iter().any(|(directory, attributes)| {
             job.path.is_below(directory.as_str()) && !attributes.lets_all_search()
         });
@@ -218,12 +239,12 @@ impl<'a> Describer<'a> {
             Ok(content)
         };
         let old = existing.map(read).transpose()?;
-        if job.content.as_ref().is_some_and(|file| file.large.is_some()) {
+        if new.is_some_and(|file| file.large.is_some()) {
             return Err(ContentChange::TooLarge);
         }
 
         let old = old.as_deref().map(as_text).transpose()?;
-        let new = job.content.as_ref().map(|file| as_text(&file.content)).transpose()?;
+        let new = new.map(|file| as_text(&file.content)).transpose()?;
         Ok(unified(self.plans.planned_path(&job.path), old, new, CONTEXT))
     }
 
@@ -265,6 +286,12 @@ impl<'a> Describer<'a> {
         };
         fs::read_dir(directory.as_str())
             .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_deleted)))
+    }
+}
+
+fn set_target(side: &mut Option<NamedAttributes>, target: Option<&Vec<u8>>) {
+    if let Some(attributes) = side {
+        attributes.target = target.map(|target| String::from_utf8_lossy(target).into_owned());
     }
 }
 

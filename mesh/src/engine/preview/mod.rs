@@ -199,21 +199,25 @@ impl FileWriter {
 /// Fails the jobs that need a `validate` command which the machine lacks. Returns a problem for each such command of
 /// the plan, because it would also fail a later change.
 fn check_validators(request: &mut ModuleRequest, change: &mut Change, runner: &SystemRunner) -> Vec<Remark> {
-    let failure = |words: &[String]| {
+    let failure = |words: &[String], path: &FilePath| {
         let program = words.first()?;
-        let why = runner.why_no_validator(words)?;
+        let why = runner.why_no_validator(words, path)?;
         Some(FileFailure::new(FileCode::Other, format!("validation with {program} is not possible: {why}")))
     };
     let plan = Arc::clone(&request.plan);
-    let missing: Vec<_> =
-        plan.files.iter().flatten().filter_map(|file| Some((&file.path, failure(&file.validate)?))).collect();
+    let missing: Vec<_> = plan
+        .files
+        .iter()
+        .flatten()
+        .filter_map(|file| Some((&file.path, failure(&file.validate, &file.path)?)))
+        .collect();
 
     for file in &mut change.files {
         let Ok(job) = &file.job else { continue };
         // A command that reads a deleted file, and fails without the change too, doesn't keep the file.
         let is_excused =
             job.action == Action::Removed && job.validate.iter().any(|word| word.contains(CANDIDATE));
-        let own = failure(&job.validate).filter(|_| !is_excused);
+        let own = failure(&job.validate, &job.path).filter(|_| !is_excused);
         let of_neighbour = missing.first().filter(|_| file.is_removal_or_deletion());
         let failure = own.or_else(|| of_neighbour.map(|(_, failure)| failure.clone()));
 

@@ -29,11 +29,7 @@ impl SystemRunner {
     ///
     /// # Errors
     /// Why the validator can't be used.
-    pub(in crate::engine) fn built_in_validator(
-        &self,
-        words: &[String],
-        file: &FilePath,
-    ) -> Result<Option<PathBuf>, String> {
+    fn built_in_validator(&self, words: &[String], file: &FilePath) -> Result<Option<PathBuf>, String> {
         let Some((name, arguments)) = words.split_first() else { return Ok(None) };
         // The machine's own command wins even if it can't be run, so that its checks are never skipped.
         let is_overridden = |commands: &PathBuf| {
@@ -67,6 +63,18 @@ impl SystemRunner {
             return Err(format!("{} is missing: install the package quartermaster", program.display()));
         }
         Ok(Some(program))
+    }
+
+    /// Why the `validate` command of this file can't be run, if that is so.
+    pub(in crate::engine) fn why_no_validator(&self, words: &[String], file: &FilePath) -> Option<String> {
+        match self.built_in_validator(words, file) {
+            Ok(Some(_)) => None,
+            Ok(None) => {
+                let program = self.commands.clone().unwrap_or_default().join(words.first()?);
+                self.why_no_command(&program.to_string_lossy(), false).map(str::to_owned)
+            }
+            Err(why) => Some(why),
+        }
     }
 
     /// Runs a `validate` command, with the list of changes as its `input`.

@@ -2,6 +2,7 @@
 
 mod findings;
 mod guards;
+mod links;
 mod seeded;
 
 use std::collections::BTreeMap;
@@ -14,10 +15,11 @@ use serde_json::Value;
 
 use crate::support::{Fleet, Team};
 
-/// A file or, without content, a directory.
+/// A file, a link or a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
     content: Option<Vec<u8>>,
+    target: Option<String>,
     mode: u32,
     owner: u32,
 }
@@ -31,7 +33,8 @@ fn tree(root: &Path) -> BTreeMap<String, Entry> {
             let Ok(found) = fs::symlink_metadata(&path) else { continue };
             let content = found.is_file().then(|| fs::read(&path).unwrap_or_default());
             let name = format!("/{}", path.strip_prefix(root).unwrap().display());
-            entries.insert(name, Entry { content, mode: found.mode() & 0o7777, owner: found.uid() });
+            let target = fs::read_link(&path).ok().map(|target| target.display().to_string());
+            entries.insert(name, Entry { content, target, mode: found.mode() & 0o7777, owner: found.uid() });
             directories.extend(found.is_dir().then_some(path));
         }
     }
@@ -52,8 +55,19 @@ fn plant(team: &Team, node: &str, path: &str, content: impl AsRef<[u8]>, mode: u
     for directory in new {
         chmod(directory, 0o755);
     }
+    if file.is_symlink() {
+        fs::remove_file(&file).unwrap();
+    }
     fs::write(&file, content).unwrap();
     chmod(&file, mode);
+}
+
+/// Like [`plant`], for a symbolic link.
+fn plant_link(team: &Team, node: &str, path: &str, target: &str) {
+    plant(team, node, path, "", 0o644);
+    let link = team.at(&format!("machines/{node}/root{path}"));
+    fs::remove_file(&link).unwrap();
+    std::os::unix::fs::symlink(target, link).unwrap();
 }
 
 /// Starts machines without modules, and waits until each answers a preview and the vault has its key.

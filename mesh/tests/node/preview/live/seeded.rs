@@ -12,13 +12,14 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use super::{Entry, join, live, plant, tree};
+use super::{Entry, join, live, plant, plant_link, tree};
 use crate::preview::{declare, file, module};
 use crate::support::{Fleet, Team, sized};
 
 /// Each module has directories of its own, because the modules of one change arrive in any order.
 const MODULES: [&str; 2] = ["a", "b"];
 const FILES: [&str; 4] = ["one", "two", "sub/three", "sub/deep/four"];
+const TARGETS: [&str; 3] = ["../hostname", "./one", "/nowhere"];
 
 type Tree = BTreeMap<String, Entry>;
 
@@ -43,18 +44,19 @@ impl Game {
 
     fn entry(&mut self, path: &str) -> (Value, String) {
         let mut text = self.text();
-        let write = self.pick(&["owned", "owned", "owned", "seed", "managed", "absent"]);
+        let write = self.pick(&["owned", "owned", "owned", "seed", "managed", "absent", "link", "link"]);
         let mut entry = file(&path.replace('/', "-"), &json!({"path": path, "owner-at-runtime": write}));
 
         match write {
             "absent" => entry = json!({"path": path, "owner-at-runtime": write}),
+            "link" => entry = json!({"path": path, "owner-at-runtime": write, "target": self.pick(&TARGETS)}),
             "managed" => {
                 entry["managed"] = json!({"format": "ini"});
             }
             _ if self.random.random_bool(0.2) => text.push_str("key = {{ secret.key }}\n"),
             _ => text.push_str("port = {{ config.port }}\n"),
         }
-        if write != "absent" && !text.contains("secret") && self.random.random_bool(0.4) {
+        if !matches!(write, "absent" | "link") && !text.contains("secret") && self.random.random_bool(0.4) {
             entry["mode"] = self.pick(&["0644", "0755", "0640"]).into();
         }
         if write == "owned" && rustix::process::geteuid().is_root() && self.random.random_bool(0.2) {
@@ -71,7 +73,12 @@ impl Game {
         for path in MODULES.iter().flat_map(|name| FILES.map(|file| format!("/etc/{name}/{file}"))) {
             if !self.declared.contains_key(&path) && self.random.random_bool(0.25) {
                 let (text, mode) = (self.text(), self.pick(&[0o644, 0o644, 0o664, 0o600]));
-                plant(&self.team, "web1", &path, text, mode);
+                if self.random.random_bool(0.2) {
+                    let target = self.pick(&TARGETS);
+                    plant_link(&self.team, "web1", &path, target);
+                } else {
+                    plant(&self.team, "web1", &path, text, mode);
+                }
             }
         }
     }
@@ -185,11 +192,12 @@ fn line(
     path: &str,
     is_directory: bool,
     modes: [Option<String>; 2],
+    targets: [Option<&str>; 2],
     is_chown: bool,
     is_rewritten: bool,
 ) -> String {
     format!(
-        "{path}: directory {is_directory}, {modes:?}, other owner {is_chown}, other content {is_rewritten}"
+        "{path}: directory {is_directory}, {modes:?}, {targets:?}, other owner {is_chown}, other content {is_rewritten}"
     )
 }
 
@@ -200,6 +208,7 @@ fn predicted(change: &Value) -> String {
         change["path"].as_str().unwrap(),
         change["kind"] == "directory",
         modes,
+        ["before", "after"].map(|side| change[side]["target"].as_str()),
         is_chown,
         change["content"] != "same",
     )
@@ -212,7 +221,8 @@ fn observed(before: &Tree, after: &Tree) -> BTreeSet<String> {
         let [old, new] = sides.map(|entry| entry.and_then(|entry| entry.content.as_ref()));
         let modes = sides.map(|entry| entry.map(|entry| format!("{:04o}", entry.mode)));
         let is_chown = matches!(sides, [Some(old), Some(new)] if old.owner != new.owner);
-        line(path, old.or(new).is_none(), modes, is_chown, old != new)
+        let targets = sides.map(|entry| entry?.target.as_deref());
+        line(path, old.or(new).is_none() && targets == [None; 2], modes, targets, is_chown, old != new)
     };
     changed.map(describe).collect()
 }
@@ -259,9 +269,19 @@ async fn preview_equals_what_apply_does_slow() {
         seen.extend(has_failed.then(|| "problem".to_owned()));
     }
 
-    for kind in
-        ["create", "change", "delete", "leave", "shown", "same", "secret", "private", "directory", "problem"]
-    {
+    for kind in [
+        "create",
+        "change",
+        "delete",
+        "leave",
+        "shown",
+        "same",
+        "secret",
+        "private",
+        "directory",
+        "link",
+        "problem",
+    ] {
         assert!(seed() != 1 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
     }
 }
