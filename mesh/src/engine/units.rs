@@ -146,8 +146,12 @@ impl UnitManager {
 
     /// Whether the unit has no file. It may still be running.
     pub(super) async fn is_missing(&self, unit: &str) -> bool {
-        self.systemctl.is_available()
-            && self.systemctl.show(unit).await.is_ok_and(|state| state.get("LoadState") == "not-found")
+        self.try_is_missing(unit).await.unwrap_or(false)
+    }
+
+    /// Like [`Self::is_missing`], but fails if systemd doesn't say.
+    pub(super) async fn try_is_missing(&self, unit: &str) -> Result<bool, ShowError> {
+        Ok(self.systemctl.is_available() && self.systemctl.show(unit).await?.get("LoadState") == "not-found")
     }
 
     /// An ID that changes with each start of the unit; `None` if it isn't active.

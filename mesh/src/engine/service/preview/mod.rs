@@ -78,7 +78,7 @@ impl Engine {
         let FilePreview { mut result, actions } = files.await?;
 
         for plan in names.iter().filter_map(|module| plans.get(module)) {
-            result.problems.extend(self.missing_programs(&plans, plan).await);
+            self.check_programs(&plans, plan, &mut result).await;
         }
         for (module, mut actions) in actions {
             let plan = plans.get(&module).map(Arc::as_ref);
@@ -103,24 +103,29 @@ impl Engine {
         plans.and_then(|plans| plans.clone()).ok_or(PreviewError::NotLoaded)
     }
 
-    /// The units and commands in a plan's actions that the machine lacks, and that no module would give it.
-    async fn missing_programs(&self, plans: &EnginePlans, plan: &EnginePlan) -> Vec<Remark> {
-        let mut reasons = Vec::new();
+    /// Reports the units and commands in a plan's actions that the machine lacks, and that no module would give it.
+    async fn check_programs(&self, plans: &EnginePlans, plan: &EnginePlan, result: &mut PreviewResult) {
+        let remark = |reason: String| Remark::new(&plan.module, None, reason);
+
         for action in merge_and_order_actions(&plan.actions().cloned().collect::<Vec<_>>()) {
-            if let Some(unit) = action.unit()
-                && !declares_unit(plans, unit)
-                && self.runner.units.is_missing(unit).await
-            {
-                reasons.push(format!("the unit {} does not exist on this machine", full_unit_name(unit)));
+            if let Some(unit) = action.unit().map(full_unit_name).filter(|unit| !declares_unit(plans, unit)) {
+                match self.runner.units.try_is_missing(&unit).await {
+                    Ok(false) => {}
+                    Ok(true) => result
+                        .problems
+                        .push(remark(format!("the unit {unit} does not exist on this machine"))),
+                    Err(error) => {
+                        result.not_compared.push(remark(format!("the unit {unit} was not checked: {error}")));
+                    }
+                }
             }
             if let Some([program, ..]) = action.planned_command()
                 && let Some(why) =
                     self.runner.why_no_command(program, declares(plans, |path| path == program))
             {
-                reasons.push(format!("{program} cannot be run: {why}"));
+                result.problems.push(remark(format!("{program} cannot be run: {why}")));
             }
         }
-        reasons.into_iter().map(|reason| Remark::new(&plan.module, None, reason)).collect()
     }
 
     /// Any change of a module also starts its units that have died.

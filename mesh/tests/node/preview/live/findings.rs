@@ -156,6 +156,18 @@ async fn problems_that_only_the_machine_knows_hold_its_files_back() {
     );
     assert_eq!(rows(&shown["not_compared"], &["reason"]), ["the module would wait for config unset"]);
     team.fails("diff site --live --exit-code", "problem: /etc/user on web1 (user): the user").await;
+
+    for name in ["a", "b", "c"] {
+        team.write(
+            &format!("site/modules/waits/templates/{name}"),
+            rand::random_iter().take(1_000_000).collect::<Vec<u8>>(),
+        );
+    }
+    team.fails(
+        "diff site --live --exit-code",
+        "not compared: web1: its new templates and its values do not fit",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -5,15 +5,18 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use quartermaster_common::clock::now;
+use quartermaster_mesh::operator::members;
 use quartermaster_mesh::sealed::{BoxKey, box_key_of, seal};
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh_proto::engine_socket::{Op, Request, SealedReply};
+use quartermaster_mesh_proto::key::{MEMBERS, kv_subject};
 use quartermaster_mesh_proto::live_preview::{
     Blob, PreviewEnvelope, PreviewInputs, PreviewReply, PreviewRequest, PreviewResult, RenderedPreview,
 };
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::rollout::{HealthRequest, SignedText};
+use quartermaster_test_support::files::write_program;
 use rustix::fs::{XattrFlags, setxattr};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -21,9 +24,20 @@ use tokio::net::UnixStream;
 
 use super::{chmod, join, live, plant, rows, tree};
 use crate::preview::{assert_says, declare, file, module};
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Program, Team};
 
 const PRIVATE: &str = "for-the-owner-only";
+
+/// Records its calls, and gives each unit the state that it is named after.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+echo "$*" >> "$0.calls"
+case "$*" in
+  *running*) printf 'LoadState=loaded\nActiveState=active\nSubState=running\n' ;;
+  *stopped*) printf 'LoadState=loaded\nActiveState=inactive\n' ;;
+  *unreachable*) exit 1 ;;
+  *) printf 'LoadState=not-found\nActiveState=inactive\n' ;;
+esac
+"#;
 
 /// An ACL in the kernel's format that leaves the mode 0644, but denies the user 1234 everything.
 fn excluding_acl() -> Vec<u8> {
@@ -239,7 +253,7 @@ async fn client_and_engine_each_check_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn nothing_is_told_about_a_path_outside_of_the_roots() {
+async fn engine_stays_in_its_roots_and_only_asks_systemd() {
     let mut team = Team::running("").await;
     team.ok(&format!("join --dir web1 < {}", team.ok("invite web1").await)).await;
     team.write("web1/root/inside", "old\n");
@@ -262,11 +276,24 @@ async fn nothing_is_told_about_a_path_outside_of_the_roots() {
     let at = |path: &str| file("new", &json!({"path": format!("{root}/{path}")}));
     let files = ["web1/root/inside", "outside/exists", "outside/missing"].map(at);
     module(&team, "app", json!({"files": files}), &[("new", "new\n")]);
+    let restarting = |unit: &str| {
+        file(
+            "new",
+            &json!({"path": format!("{root}/web1/root/{unit}"), "on-change": {"restart": format!("{unit}.service")}}),
+        )
+    };
+    let mut files = Vec::from(["running", "stopped", "unknown", "unreachable", "new@1"].map(restarting));
+    files.push(at("web1/root/systemd/system/new@.service"));
+    module(&team, "units", json!({"files": files}), &[("new", "new\n")]);
     declare(&team, &["assignments: {web1: [app]}"]);
 
     let is_said = async |team: &Team, text: &str| team.ok("diff site --live").await.contains(text);
     Fleet::until(true, async || is_said(&team, "no reply from the machine's engine").await).await;
-    team.start("engine", &format!("engine {common} {engine}"));
+    team.sh("mkdir bin");
+    write_program(team.at("bin/systemctl"), SYSTEMCTL);
+    let mut command = team.command(&format!("engine {common} {engine} --user-units"));
+    command.env("PATH", format!("{root}/bin:/usr/bin:/bin"));
+    team.programs.insert("engine".to_owned(), Program::start(command, team.dir.path(), "engine"));
     Fleet::until(true, async || is_said(&team, "problem").await).await;
 
     let shown = live(&team, "").await;
@@ -275,4 +302,40 @@ async fn nothing_is_told_about_a_path_outside_of_the_roots() {
     };
     assert_eq!(rows(&shown["problems"], &["reason"]), ["exists", "missing"].map(refusal));
     assert_eq!(rows(&shown["files"], &["path"]), [format!("{root}/web1/root/inside")]);
+
+    declare(&team, &["assignments: {web1: [units]}"]);
+    let shown = live(&team, "").await;
+    assert_eq!(
+        rows(&shown["problems"], &["reason"]),
+        ["the unit unknown.service does not exist on this machine"]
+    );
+    assert_says(
+        &rows(&shown["not_compared"], &["reason"]).concat(),
+        &["unreachable.service was not checked"],
+    );
+    let actions = rows(&shown["actions"], &["action", "skipped"]).join("\n");
+    assert_says(
+        &actions,
+        &[
+            "restart running.service null",
+            "restart new@1.service the unit is not running",
+            "restart stopped.service the unit is not running",
+            "daemon-reload",
+        ],
+    );
+    let calls = fs::read_to_string(team.at("bin/systemctl.calls")).unwrap();
+    assert!(calls.lines().all(|call| call.split(' ').any(|word| word == "show")), "{calls}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn keys_without_a_proof_get_no_request() {
+    let mut team = Team::running("").await;
+    let _machines = join(&team, "web1", 1).await;
+    team.kill("serve");
+
+    let state = team.broker().service().connect(false).await.unwrap().state;
+    let mut member = members(&state).await.unwrap().0.remove(0);
+    member.request.keys.vault = SigningNkey::generate().public();
+    state.client().request(kv_subject(MEMBERS, "member.web1"), encode(&member).into()).await.unwrap();
+    team.fails("diff probe --live --exit-code", "web1: its keys on the broker have no valid proof").await;
 }

@@ -138,13 +138,12 @@ impl Game {
         assert_eq!([&shown["not_compared"], &shown["unanswered"]], [&json!([]); 2], "{round}");
         assert_eq!(tree(&self.root), before, "{round}");
 
-        let applied = self.team.run(&format!("apply site --now --wait --prune{choice}")).await;
-        assert_eq!(
-            applied.code == Some(0),
-            shown["problems"] == json!([]),
-            "{round}: {applied:?}\n{shown:#}"
-        );
-        Fleet::until(true, async || self.has_settled().await).await;
+        // `--wait` would give a removal that fails all of its time.
+        let fails = shown["problems"] != json!([]);
+        let wait = if fails { "" } else { " --wait" };
+        println!("{round}: {shown}");
+        self.team.ok(&format!("apply site --now --prune{choice}{wait}")).await;
+        Fleet::until(Some(fails), async || self.has_failure().await).await;
 
         let changes = shown["files"].as_array().unwrap().iter();
         let changes: Vec<_> =
@@ -152,7 +151,6 @@ impl Game {
         let predicted: BTreeSet<_> = changes.iter().map(|one| predicted(one)).collect();
         let actions = shown["actions"].as_array().unwrap().iter();
         let actions: BTreeSet<_> = actions.map(|one| one["action"].as_str().unwrap().to_owned()).collect();
-        println!("{round}: {shown}");
         Fleet::until((predicted, actions), async || (observed(&before, &tree(&self.root)), self.told()))
             .await;
 
@@ -173,18 +171,20 @@ impl Game {
         site["assignments"]["web1"].as_array().unwrap().contains(&name.into())
     }
 
-    /// `apply --wait` ends with the first failure, when another module may still be under way.
-    async fn has_settled(&self) -> bool {
+    /// Whether a module has failed; `None` while one is still under way.
+    async fn has_failure(&self) -> Option<bool> {
         let status: Value = serde_json::from_str(&self.team.run("status --json").await.out).unwrap();
-        let mut states = status["modules"].as_object().unwrap().iter();
-        states.all(|(state, count)| matches!(state.as_str(), "applied" | "failed") || *count == 0)
+        let mut counts = status["modules"].as_object().unwrap().iter();
+        let is_settled =
+            counts.all(|(state, count)| matches!(state.as_str(), "applied" | "failed") || *count == 0);
+        is_settled.then(|| status["modules"]["failed"] != 0)
     }
 }
 
 fn line(
     path: &str,
     is_directory: bool,
-    modes: [Option<String>; 2],
+    modes: &[Option<String>; 2],
     is_chown: bool,
     is_rewritten: bool,
 ) -> String {
@@ -199,7 +199,7 @@ fn predicted(change: &Value) -> String {
     line(
         change["path"].as_str().unwrap(),
         change["kind"] == "directory",
-        modes,
+        &modes,
         is_chown,
         change["content"] != "same",
     )
@@ -212,7 +212,7 @@ fn observed(before: &Tree, after: &Tree) -> BTreeSet<String> {
         let [old, new] = sides.map(|entry| entry.and_then(|entry| entry.content.as_ref()));
         let modes = sides.map(|entry| entry.map(|entry| format!("{:04o}", entry.mode)));
         let is_chown = matches!(sides, [Some(old), Some(new)] if old.owner != new.owner);
-        line(path, old.or(new).is_none(), modes, is_chown, old != new)
+        line(path, old.or(new).is_none(), &modes, is_chown, old != new)
     };
     changed.map(describe).collect()
 }
