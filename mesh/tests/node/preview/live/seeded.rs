@@ -181,9 +181,9 @@ impl Game {
     /// Whether a module has failed; `None` while one is still under way.
     async fn has_failure(&self) -> Option<bool> {
         let status: Value = serde_json::from_str(&self.team.run("status --json").await.out).unwrap();
-        let mut states = status["modules"].as_object().unwrap().iter();
+        let mut counts = status["modules"].as_object().unwrap().iter();
         let is_settled =
-            states.all(|(state, count)| matches!(state.as_str(), "applied" | "failed") || *count == 0);
+            counts.all(|(state, count)| matches!(state.as_str(), "applied" | "failed") || *count == 0);
         is_settled.then(|| status["modules"]["failed"] != 0)
     }
 }
@@ -191,7 +191,7 @@ impl Game {
 fn line(
     path: &str,
     is_directory: bool,
-    modes: [Option<String>; 2],
+    modes: &[Option<String>; 2],
     targets: [Option<&str>; 2],
     is_chown: bool,
     is_rewritten: bool,
@@ -207,7 +207,7 @@ fn predicted(change: &Value) -> String {
     line(
         change["path"].as_str().unwrap(),
         change["kind"] == "directory",
-        modes,
+        &modes,
         ["before", "after"].map(|side| change[side]["target"].as_str()),
         is_chown,
         change["content"] != "same",
@@ -222,7 +222,7 @@ fn observed(before: &Tree, after: &Tree) -> BTreeSet<String> {
         let modes = sides.map(|entry| entry.map(|entry| format!("{:04o}", entry.mode)));
         let is_chown = matches!(sides, [Some(old), Some(new)] if old.owner != new.owner);
         let targets = sides.map(|entry| entry?.target.as_deref());
-        line(path, old.or(new).is_none() && targets == [None; 2], modes, targets, is_chown, old != new)
+        line(path, old.or(new).is_none() && targets == [None; 2], &modes, targets, is_chown, old != new)
     };
     changed.map(describe).collect()
 }
