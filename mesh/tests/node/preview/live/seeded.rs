@@ -218,7 +218,7 @@ fn observed(before: &Tree, after: &Tree) -> BTreeSet<String> {
 }
 
 fn seed() -> u64 {
-    std::env::var("QM_LIVE_SEED").map_or(1, |seed| seed.parse().unwrap())
+    std::env::var("QM_LIVE_SEED").map_or(4, |seed| seed.parse().unwrap())
 }
 
 fn tell_script(told: &Path) -> String {
@@ -262,6 +262,6 @@ async fn preview_equals_what_apply_does_slow() {
     for kind in
         ["create", "change", "delete", "leave", "shown", "same", "secret", "private", "directory", "problem"]
     {
-        assert!(seed() != 1 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
+        assert!(seed() != 4 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
     }
 }
