@@ -228,7 +228,7 @@ fn observed(before: &Tree, after: &Tree) -> BTreeSet<String> {
 }
 
 fn seed() -> u64 {
-    std::env::var("QM_LIVE_SEED").map_or(1, |seed| seed.parse().unwrap())
+    std::env::var("QM_LIVE_SEED").map_or(4, |seed| seed.parse().unwrap())
 }
 
 fn tell_script(told: &Path) -> String {
@@ -269,6 +269,7 @@ async fn preview_equals_what_apply_does_slow() {
         seen.extend(has_failed.then(|| "problem".to_owned()));
     }
 
+<<<<<<< HEAD
     for kind in [
         "create",
         "change",
@@ -283,5 +284,11 @@ async fn preview_equals_what_apply_does_slow() {
         "problem",
     ] {
         assert!(seed() != 1 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
+=======
+    for kind in
+        ["create", "change", "delete", "leave", "shown", "same", "secret", "private", "directory", "problem"]
+    {
+        assert!(seed() != 4 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
+>>>>>>> bb82ec27033dc3fa0712fb4331ed5ee478cc5386
     }
 }
