@@ -36,7 +36,7 @@ impl DatabaseStore {
         }
 
         let sha256 = self.copy_large(&file.into_file()).map_err(|error| self.copy_failure(&error))?;
-        Ok(FileState { content: Vec::new(), attributes, large: Some(sha256) })
+        Ok(FileState { content: Vec::new(), attributes, large: Some(sha256), is_link: false })
     }
 
     fn copy_failure(&self, error: &io::Error) -> FileFailure {
@@ -49,13 +49,16 @@ impl DatabaseStore {
         FileFailure::new(code, reason)
     }
 
-    /// Writes a file of any size beside its target.
+    /// Writes a file of any size, or a link, beside its target.
     pub(crate) fn stage_file(
         &self,
         directory: &Arc<OpenDirectory>,
         path: &FilePath,
         file: &FileState,
     ) -> Result<UnsyncedFile, FileFailure> {
+        if file.is_link {
+            return UnsyncedFile::symbolic_link(directory, path, &file.content, file.attributes);
+        }
         let Some(sha256) = &file.large else {
             return UnsyncedFile::write(directory, path, &file.content, file.attributes);
         };
@@ -89,6 +92,14 @@ impl DatabaseStore {
 
     /// Returns the name of the copy, once it is on disk.
     fn copy_large(&self, source: &File) -> io::Result<String> {
+        if self.is_preview {
+            let mut hash = Sha256::new();
+            for chunk in chunks(source, CHUNK_BYTES) {
+                hash.update(chunk?);
+            }
+            return Ok(hex::encode(hash.finalize()));
+        }
+
         let directory = self.large_directory();
         let (copy, name) = self.encrypt_into(&directory, source)?;
         durable::persist(copy, &directory.join(&name))?;

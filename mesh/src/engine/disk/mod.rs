@@ -7,8 +7,10 @@ mod accounts;
 mod backup;
 mod candidates;
 mod directory;
+mod exposure;
 mod extended;
 mod file;
+mod link;
 
 use std::fmt;
 
@@ -18,9 +20,11 @@ pub(crate) use candidates::{
     CandidateDirectory, directories_between, first_path_in_existing_directory, missing_directories,
 };
 pub(crate) use directory::{DirectoryCache, OpenDirectory};
+pub(crate) use exposure::is_reachable_by_all;
 pub(crate) use file::{
     ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,
 };
+pub(crate) use link::ExistingLink;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
@@ -116,6 +120,14 @@ impl Roots {
 
         self.0.push(directory);
         Ok(())
+    }
+
+    /// Whether every path in this directory is allowed.
+    pub(crate) fn contains(&self, directory: &str) -> bool {
+        let is_within = |root: &String| {
+            directory.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        self.0.iter().any(is_within)
     }
 
     /// Checks that a path is below one of the directories.

@@ -6,11 +6,12 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_common::clock::now;
 use quartermaster_common::durable;
 use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
 use quartermaster_mesh_proto::engine_socket::FileFailure;
@@ -19,6 +20,7 @@ use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use super::mirror::{MirrorSource, check_format, follow_assignments};
+use super::preview::{AnsweredRequests, PreviewTrust};
 use super::queues::Queues;
 use super::requests::serve;
 use super::sources::follow_directory;
@@ -64,7 +66,8 @@ pub struct EngineOptions {
     /// files are written
     #[arg(long = "root", value_name = "DIR")]
     pub roots: Vec<String>,
-    /// Directory of the commands that modules may run. Without this option, modules cannot run commands
+    /// Directory of the commands that modules may run. Without this option, modules can only use the built-in
+    /// validators
     #[arg(long, value_name = "DIR")]
     pub commands: Option<PathBuf>,
     /// User that the client runs as, by name or UID
@@ -207,6 +210,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     Membership::check_pins(&state).map_err(file)?;
     let store = DatabaseStore::open(&state.join(DATABASE_FILE))?;
 
+    let runner = SystemRunner::new(commands, user_units).with_validators_for(&roots);
     let client_group = accounts.group_of(&client);
     let mut writer = FileWriter::new(store, roots, accounts);
     remove_unfinished_files(&mut writer)?;
@@ -223,7 +227,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         state: state.clone(),
         status_changed: Notify::new(),
         plans: plans.clone(),
-        runner: SystemRunner::new(commands, user_units),
+        runner,
         metrics,
         writes: Semaphore::new(MAX_WRITES),
         queues: Queues::default(),
@@ -237,6 +241,8 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         postponed: Mutex::default(),
         replaced_texts: Mutex::default(),
         removal_error: Mutex::default(),
+        preview_trust: OnceLock::new(),
+        answered_previews: Mutex::new(AnsweredRequests::new(now())),
         _closing: closing,
     });
 
@@ -260,7 +266,12 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
             });
         }
         PlanSource::Mirror { connection, pins } => {
+            let credentials = connection.credentials.clone();
             let (connection, _) = Membership::connect(connection, &pins, &state, &mut tasks).await?;
+            if let Some(credentials) = credentials {
+                let trust = PreviewTrust { connection: connection.clone(), pins: pins.clone(), credentials };
+                engine.preview_trust.get_or_init(|| trust);
+            }
             if let Some(connected) = connected {
                 tasks.add("connection", &connection, move |connection| {
                     connection.export_connection(connected.clone())
