@@ -269,7 +269,6 @@ async fn preview_equals_what_apply_does_slow() {
         seen.extend(has_failed.then(|| "problem".to_owned()));
     }
 
-<<<<<<< HEAD
     for kind in [
         "create",
         "change",
@@ -283,12 +282,6 @@ async fn preview_equals_what_apply_does_slow() {
         "link",
         "problem",
     ] {
-        assert!(seed() != 1 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
-=======
-    for kind in
-        ["create", "change", "delete", "leave", "shown", "same", "secret", "private", "directory", "problem"]
-    {
         assert!(seed() != 4 || seen.iter().any(|one| one.contains(kind)), "no round had `{kind}`");
->>>>>>> bb82ec27033dc3fa0712fb4331ed5ee478cc5386
     }
 }
