@@ -7,8 +7,8 @@ use std::io;
 use std::sync::mpsc;
 
 use quartermaster_common::child::Orphans;
-use quartermaster_common::exit::Exit;
 use quartermaster_common::signals::Signals;
+use rustix::process::Signal;
 
 /// From now on, a signal kills the programs of `orphans`, and ends this process.
 pub(super) fn kill_on_interrupt(orphans: &Orphans) -> io::Result<()> {
@@ -20,10 +20,11 @@ pub(super) fn kill_on_interrupt(orphans: &Orphans) -> io::Result<()> {
             tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
                 let mut signals = Signals::listen()?;
                 let _ = report.send(Ok(()));
-                signals.next().await;
+                let signal = if signals.next().await == "SIGINT" { Signal::INT } else { Signal::TERM };
 
                 orphans.kill_all();
-                std::process::exit(Exit::Failure.code().into())
+                // The status that a shell reports for a process that this signal has ended.
+                std::process::exit(128 + signal.as_raw())
             })
         };
         let _ = report.send(listen());

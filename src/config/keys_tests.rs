@@ -196,7 +196,8 @@ fn every_key_that_messages_and_documentation_name_exists() {
         for (path, text) in &found {
             // Files of source code and references in rules are not keys.
             let is_key = |found: &regex::Captures<'_>| {
-                &found[1] != "rs" && !["`fleet.admins", "`fleet.collective"].contains(&&found[0])
+                &found[1] != "rs"
+                    && !["`fleet.admins", "`fleet.readers", "`fleet.collective"].contains(&&found[0])
             };
             for key in named.captures_iter(text).filter(is_key) {
                 assert!(

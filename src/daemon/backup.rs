@@ -138,7 +138,9 @@ fn receive_file(stream: &UnixStream) -> io::Result<EmptyFile> {
     });
     let is_empty = |file: &File| file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() == 0);
     file.filter(|file| request == REQUEST && is_empty(file)).map(EmptyFile).ok_or_else(|| {
-        io::Error::other("the request is not valid: use the `quartermaster backup` of the instance's release")
+        io::Error::other(
+            "the request is not valid: take the backup with the same release as the instance runs",
+        )
     })
 }
 

@@ -162,7 +162,7 @@ impl App {
             let log_failure = |error: &std::io::Error| {
                 tracing::warn!(
                     component = "app",
-                    "could not create the socket for backups in `state_dir`, so `quartermaster backup` only works \
+                    "could not create the socket for backups in `state_dir`, so `quartermaster backup FILE` only works \
                      while this instance is stopped: {error}"
                 );
             };

@@ -296,7 +296,7 @@ impl HostList {
     pub(super) async fn all_names(&self, state: &WebState) -> Result<Vec<String>, ApiError> {
         let mut names = Vec::new();
         self.read_all(state, true, |hosts, _| {
-            names.extend(hosts.iter().map(|host| host.identity.to_string()))
+            names.extend(hosts.iter().map(|host| host.identity.to_string()));
         })
         .await?;
         Ok(names)

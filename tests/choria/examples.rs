@@ -45,6 +45,8 @@ fn pages(directory: &str) -> Vec<String> {
 /// Every complete rules file in the manual, also one that a shell block writes.
 fn documented_rules() -> Vec<String> {
     let blocks = pages("docs").into_iter().flat_map(|page| code_blocks(&page));
+    // A section is only a part of a file. `site::git` runs it.
+    let blocks = blocks.filter(|(language, _)| language != "yaml section");
     let files = blocks.map(|(_, text)| match text.split_once("rules.yaml <<'END'\n") {
         Some((_, rest)) => rest.split("END\n").next().unwrap().to_owned(),
         None => text,
@@ -99,9 +101,20 @@ fn bring_into_service(folder: &mut Folder, name: &str) {
 fn rules_work(kind: Kind) {
     let mut folder = deployment(kind);
     let inventory = start_inventory();
-    let table =
-        (1..=20).map(|number| format!("web{number:02}.example.net,london\n")).collect::<Vec<_>>().concat();
-    fs::write(folder.file("provisioner/hosts.csv"), format!("name,site\n{table}")).unwrap();
+    let table = (1..=20)
+        .map(|number| format!("web{number:02}.example.net,london,west\n"))
+        .collect::<Vec<_>>()
+        .concat();
+    fs::write(folder.file("provisioner/hosts.csv"), format!("name,site,region\n{table}")).unwrap();
+    let node = |number| {
+        let trusted = json!({"extensions": {"pp_role": "web"}});
+        json!({"certname": format!("web{number:02}.example.net"), "environment": "production", "trusted": trusted})
+    };
+    fs::write(
+        folder.file("provisioner/nodes.json"),
+        json!((1..=20).map(node).collect::<Vec<_>>()).to_string(),
+    )
+    .unwrap();
     fs::create_dir(folder.file("provisioner/inventory")).unwrap();
     fs::write(folder.file("provisioner/inventory/hosts"), block("inventories", "[all:vars]")).unwrap();
     for token in ["netbox", "foreman"] {

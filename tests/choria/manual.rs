@@ -115,7 +115,7 @@ fn machines_are_invited_accepted_and_removed() {
     // Unlike the machine in the manual, this one has no script for evidence.
     let (has_succeeded, said) = folder.paste(&block("admission", "reinstalled"));
     assert!(has_succeeded, "{said}");
-    let (result, warning) = said.split_once('\n').unwrap();
+    let (result, warning) = said.split_at(said.match_indices('\n').nth(1).unwrap().0);
     assert_shown("admission", "reinstalled", result);
     has(warning, "presented no host key");
     has(&folder.run("quartermaster host web1.example.net"), key.trim());

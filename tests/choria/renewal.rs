@@ -177,7 +177,10 @@ fn is_left_out(kind: Kind, file: &str, life: u64, lines: &str, reason: &str) {
     let problem = credential(&network, "problem");
     assert!(problem.as_str().unwrap().contains(reason), "{problem}");
     let plan = &refused(&network, &["reprovision", "--reason", "a test", WEB])["reprovision"];
-    assert_eq!(plan["left_out"], json!([{"reason": problem, "hosts": 1, "examples": [WEB]}]));
+    assert_eq!(
+        plan["left_out"],
+        json!([{"reason": problem, "hosts": 1, "examples": [WEB], "is_queued": false}])
+    );
     assert_eq!(plan["hosts"], 0);
     assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
 }

@@ -62,6 +62,7 @@ fn init_protects_secrets_and_overwrites_nothing() {
                 "client.conf",
                 "choria.conf",
                 "site.yaml",
+                ".gitignore",
                 "control.yaml",
                 ".path",
                 ".service",

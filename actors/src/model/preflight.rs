@@ -379,8 +379,8 @@ impl PreflightReason {
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown => {
-                "no action is needed, because each server's next renewal stores its facts, up to their size limit. \
-                 To do that now for one server, run: quartermaster reprovision {host} --reason check"
+                "a server's next renewal or reprovisioning stores its facts, so that it can be checked. To do that \
+                 now for one server, run: quartermaster reprovision {host} --reason check"
             }
             Self::RouteUnknown => {
                 "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} \
@@ -622,7 +622,8 @@ impl PreflightResult {
         for change in &self.changes {
             lines.push(change.to_string());
             let diff = self.policy_diffs.get(&change.name).map_or("", String::as_str);
-            lines.extend(diff.split_terminator('\n').map(|line| format!("  {line}")));
+            // Output to a terminal loses the tabs between the columns of a policy.
+            lines.extend(diff.split_terminator('\n').map(|line| format!("  {}", line.replace('\t', "  "))));
         }
         lines
     }

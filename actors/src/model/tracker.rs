@@ -90,7 +90,7 @@ impl CredentialsView {
         let their = if hosts == 1 { "its" } else { "their" };
         let text = format!(
             "{servers_are} excluded from automatic renewal until reprovisioned once, because it is unknown whether \
-             {their} provisioning.jwt is still valid"
+             {their} provisioning.jwt is still valid. Reprovisioning tries one first, and stops unless it comes back"
         );
         (hosts > 0).then_some(UnknownExpiry { hosts, text })
     }

@@ -271,7 +271,12 @@ impl<'a> ServerFigures<'a> {
             let credentials = &status.tracker.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
-        if count == 0 || !self.any_forecast(|forecast| forecast.renews) {
+        let is_reported = self.reports.instances.iter().any(|status| {
+            let credentials = &status.tracker.credentials;
+            let mut unknown = credentials.unknown_expiry().into_iter().chain(credentials.unknown_jwt());
+            unknown.any(|unknown| status.warnings.contains(&unknown.warning()))
+        });
+        if count == 0 || is_reported || !self.any_forecast(|forecast| forecast.renews) {
             return None;
         }
 
@@ -480,9 +485,15 @@ impl<'a> ServerFigures<'a> {
             );
             let problem =
                 HealthProblem::bad(ProblemKind::Stranded, summary).affecting(missing, OUT_OF_SERVICE);
-            problems.push(
-                problem.fix(format!("the filter for expired credentials also lists these servers, so to see them, run: {LIST_EXPIRED}")),
-            );
+            // Those that are in provisioning mode have other states.
+            let fix = if self.counts.unconfirmed == missing {
+                "to list them, run: quartermaster hosts --state unconfirmed".to_owned()
+            } else {
+                format!(
+                    "the filter for expired credentials also lists these servers, so to see them, run: {LIST_EXPIRED}"
+                )
+            };
+            problems.push(problem.fix(fix));
         }
 
         let expired = self.total(|status| status.tracker.credentials.expired);

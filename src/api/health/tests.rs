@@ -257,7 +257,7 @@ async fn expired_credentials_are_told_from_a_failed_restart() {
 #[actix::test]
 async fn unknown_provisioning_jwt_has_its_own_fix() {
     let seen = "2 servers are excluded from automatic renewal until reprovisioned once, because it is unknown \
-        whether their provisioning.jwt is still valid";
+        whether their provisioning.jwt is still valid. Reprovisioning tries one first, and stops unless it comes back";
     let fix = "quartermaster reprovision --expiry-unknown --reason REASON";
     let status = report(
         &json!({"rollout": {"credentials": {"token_unknown": 2}}, "warnings": [format!("{seen}: run `{fix}`")]}),

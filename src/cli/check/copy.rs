@@ -16,7 +16,7 @@ use crate::site::is_clone;
 pub(super) fn announce_and_choose_local(file: &Path) -> bool {
     if file.ancestors().nth(2).is_some_and(is_clone) {
         say("note: this directory has no keys, so it looks like a git clone; `quartermaster check --rules \
-             provisioner/rules.yaml` and `quartermaster helper test --rules provisioner/rules.yaml` need none\n");
+             provisioner/rules.yaml` and `quartermaster helper test --rules provisioner/rules.yaml --identity NAME` need none\n");
     }
 
     let packaged = Path::new(PACKAGED_FILE);

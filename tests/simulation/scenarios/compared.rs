@@ -117,7 +117,7 @@ fn list_takes_patterns_and_shows_the_renewal() {
         assert_eq!(site.ask(0, "hosts", json!({"names": ["web2*"]})).await["total"], 1);
         for wrong in ["'web/*'".to_owned(), "web ".repeat(101)] {
             let output = site.command(&format!("hosts {wrong}")).await;
-            assert!(output.code == 1 && output.err.contains("names"), "{output:?}");
+            assert!(output.code == 1 && output.err.contains("NAMES"), "{output:?}");
         }
 
         let renewal = listed(&site, "'web1*'", &[8]).await.concat();

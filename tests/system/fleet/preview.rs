@@ -84,8 +84,8 @@ async fn values_are_shown_to_all_and_policies_to_admins() {
                    +++ new
                    @@ -1,3 +1,3 @@
                     policy default deny
-                   -allow\tchoria=ann\tping\t*\t*
-                   +allow\tchoria=ann\tinventory\t*\t*
+                   -allow  choria=ann  ping  *  *
+                   +allow  choria=ann  inventory  *  *
                     # [redacted]
                  plugin.choria.security.request_signer.url: added as [redacted]
                  plugin.mine: added as [redacted]
@@ -115,7 +115,7 @@ async fn shorter_validity_outdates_until_reprovisioned() {
     let preview = format!("diff --rules {}", site.path("next.yaml").display());
     let shown = run(&with_validity("30d"), &preview).await;
     assert!(
-        shown.out.contains("+allow\tchoria=ann\tinventory") && shown.out.contains("90 d → 30 d"),
+        shown.out.contains("+allow  choria=ann  inventory") && shown.out.contains("90 d → 30 d"),
         "{shown:?}"
     );
 

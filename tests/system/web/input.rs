@@ -76,7 +76,7 @@ async fn enter_runs_its_own_action_and_updates_lose_no_input() {
     assert!(is_known());
     browser.enter("#why", "it is gone").await;
     browser.press_enter("#why").await;
-    browser.until("main", "its history were removed").await;
+    browser.until("main", "1 server forgotten: node1.example.net").await;
     assert!(!is_known());
 
     browser.go(&watched.page("/docs")).await;

@@ -269,7 +269,10 @@ impl ServerStore {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }
             (RecordPhase::Serving, _) if let Some(rescue) = record.rescue() => {
-                return Some(format!("back in service; before that, {}", rescue.cause.note()));
+                return Some(format!(
+                    "back in service, so no action is needed; earlier, {}",
+                    rescue.cause.note()
+                ));
             }
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };

@@ -42,7 +42,9 @@ impl SimulatedTracker {
         let condition = conditions.iter().find(|condition| condition.status == ConditionStatus::False);
         if let Some(condition) = condition {
             assert!(tracker.forecaster.with_condition(&condition.reason).contains(name));
-            assert_eq!(problem.as_ref(), Some(&condition.detail), "`hosts` and `host` say the same");
+            let command = format!(": `quartermaster reprovision {name} --reason REASON`");
+            let without_command = problem.as_deref().map(|text| text.strip_suffix(&command).unwrap_or(text));
+            assert_eq!(without_command, Some(condition.detail.as_str()), "`hosts` and `host` say the same");
         }
 
         *tracker.credentials.lock() = None;

@@ -232,7 +232,7 @@ fn check_validators(request: &mut ModuleRequest, change: &mut Change, runner: &S
 }
 
 /// Describes each file of a module. Jobs that aren't certain to change their file lose their notifications. Returns
-/// whether any file would change.
+/// whether any file would change or leave the module.
 fn describe_module(
     ModulePreview { change, unknown }: &mut ModulePreview,
     describer: &mut Describer<'_>,
@@ -274,9 +274,9 @@ fn describe_module(
             result.not_compared.push(Remark::new(module, Some(path), failure.reason));
             false
         });
-        if changes && !held_back {
-            has_change = true;
-        } else {
+        // Giving a path up starts the module's dead units like a write does, even if the file stays.
+        has_change |= (changes || *is_removal) && !held_back;
+        if !changes || held_back {
             job.notifications.clear();
         }
     }

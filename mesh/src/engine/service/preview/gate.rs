@@ -1,8 +1,8 @@
 //! Decides which requests for a live preview the engine answers, and makes the result unreadable for its client.
 //!
 //! The client is not trusted with the answer, but it chooses the contents that are compared. So each request is
-//! answered only once, and the result is padded: otherwise a client could try many contents, and learn from the
-//! length of the replies which one a file has.
+//! answered only once while the engine runs, and the result is padded: otherwise a client could try many contents, and
+//! learn from the length of the replies which one a file has.
 
 use std::collections::BTreeMap;
 
