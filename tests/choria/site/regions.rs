@@ -39,7 +39,8 @@ fn both_answer(network: &Network) {
 
 fn add_east(kind: &str) -> Network {
     let mut folder = Folder::new();
-    folder.replacements.push(("east.example.net", format!("localhost:{}", free_port())));
+    let east = format!("localhost:{}", free_port());
+    folder.replacements.extend([("east.example.net:4222", east.clone()), ("east.example.net", east)]);
     folder.run("printf '#!/bin/sh\\nexit 1\\n' > bin/openssl && chmod +x bin/openssl");
     folder.run(&format!("{} {kind}", five_commands()[0]));
     let mut network = Network::in_folder(folder);
