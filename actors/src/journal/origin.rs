@@ -123,8 +123,7 @@ pub(super) fn pause_if_restored(
         journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
 
         if journal.paused.is_none() {
-            let why = "the state directory was restored or copied, so its records may be outdated. Before you resume, \
-                follow docs/production.md#restore-a-backup"
+            let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
                 .to_owned();
             journal.pause(Some(PausedBy {
                 who: PAUSED_BY.to_owned(),
