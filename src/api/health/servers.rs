@@ -271,12 +271,7 @@ impl<'a> ServerFigures<'a> {
             let credentials = &status.tracker.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
-        let is_reported = self.reports.instances.iter().any(|status| {
-            let credentials = &status.tracker.credentials;
-            let mut unknown = credentials.unknown_expiry().into_iter().chain(credentials.unknown_jwt());
-            unknown.any(|unknown| status.warnings.contains(&unknown.warning()))
-        });
-        if count == 0 || is_reported || !self.any_forecast(|forecast| forecast.renews) {
+        if count == 0 || !self.any_forecast(|forecast| forecast.renews) {
             return None;
         }
 
