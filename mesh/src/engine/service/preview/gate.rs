@@ -140,12 +140,12 @@ mod tests {
 
         let good = sign(START);
         let other_reply_key = SignedText { text: good.text.replace("[1,", "[2,"), ..good.clone() };
-        let stranger = SigningNkey::generate().sign_record(REQUEST_PURPOSE, &request(START));
+        let untrusted = SigningNkey::generate().sign_record(REQUEST_PURPOSE, &request(START));
         let subject = "$KV.mesh-controller_assignments.web1.app";
         let assignment = controller.sign_record(subject, &request(START));
 
         for (signed, pins, node, after, says) in [
-            (&stranger, pins.as_slice(), "web1", 0, "not trusted"),
+            (&untrusted, pins.as_slice(), "web1", 0, "not trusted"),
             (&good, &[], "web1", 0, "not trusted"),
             (&other_reply_key, &pins, "web1", 0, "signature is not valid"),
             (&assignment, &pins, "web1", 0, "signature is not valid"),
