@@ -80,6 +80,16 @@ impl Host {
     }
 }
 
+/// Starts units with [`FRAGILE`], and waits until they have read the module's file.
+fn start_fragile(units: &str) {
+    systemctl(&format!("start {units}"));
+    let sleeps = |unit| {
+        let pid = systemctl(&format!("show {unit} --value --property=MainPID"));
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n")
+    };
+    eventually_blocking("the units are up", || units.split(' ').all(sleeps));
+}
+
 fn states(units: &str) -> String {
     systemctl(&format!("is-active {units}")).replace('\n', " ")
 }
@@ -213,11 +223,28 @@ fn crash_loop_at_the_start_limit_is_repaired() {
         let limit = "StartLimitIntervalSec=1h";
         host.unit("app.service", &[limit, "[Service]", FRAGILE, "Restart=on-failure"]);
         host.unit("web.service", &[limit, "PartOf=app.service", "[Service]", FRAGILE, "Restart=on-failure"]);
-        systemctl("start app web");
+        start_fragile("app web");
 
         assert_eq!(host.change("bad"), Failed);
         eventually_blocking("systemd gives up", || states("app web") == "failed failed");
         assert_eq!(systemctl("show app --value --property=Result"), "exit-code");
+
+        assert_eq!((host.change("good"), states("app web").as_str()), (Done, "active active"));
+    });
+}
+
+#[test]
+fn crash_loop_that_outlasts_the_action_is_repaired() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        host.unit("app.service", &["[Service]", SLEEP]);
+        // Each run begins with a delay, so the loop ends seconds after the action.
+        let late = "ExecStart=/bin/sh -c 'grep -qs bad @a && sleep 1.5 && exit 1; exec sleep 1000'";
+        let limit = "StartLimitIntervalSec=1h\nStartLimitBurst=3";
+        host.unit("web.service", &[limit, "PartOf=app.service", "[Service]", late, "Restart=on-failure"]);
+        start_fragile("app web");
+
+        host.change("bad");
+        eventually_blocking("systemd gives up", || states("app web") == "active failed");
 
         assert_eq!((host.change("good"), states("app web").as_str()), (Done, "active active"));
     });

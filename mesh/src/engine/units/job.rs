@@ -103,6 +103,10 @@ impl UnitJob<'_> {
 
         self.prepare().await?;
         let family = self.read(FamilyScope::All).await?;
+        if let Some(watch) = self.record.watch.clone() {
+            watch.record_outages(&family, &mut self.record, now().seconds());
+        }
+
         let Some(verb) = self.verb(&family) else {
             self.record.expected.clear();
             self.record.watch = None;

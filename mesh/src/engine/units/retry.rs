@@ -80,6 +80,19 @@ impl UnitWatch {
         }
     }
 
+    /// Records the outages of related units that have begun since the last observation, so that the next job starts
+    /// those units again.
+    pub(super) fn record_outages(&self, family: &UnitFamily, record: &mut UnitRecord, now: i64) {
+        for member in family.related.iter().filter(|_| !self.has_expired(now)) {
+            if self.recovery(family, member, record) != Recovery::Over
+                && !member.has_outage(record)
+                && let UnitCondition::Died(reason) = member.condition(record, false)
+            {
+                record.set_fault(&member.name, Some(member.outage(reason)));
+            }
+        }
+    }
+
     /// Takes an observation, and returns the units to start now. A new outage is only recorded, so that a
     /// rollout sees it before a retry hides it.
     fn observe<'a>(
