@@ -15,6 +15,11 @@ use crate::stage::LabError;
 /// doesn't use those results, so the wait gives it no head start.
 const RULES_RELOAD_TIME: Duration = Duration::from_millis(1500);
 
+/// Extends the last rule of `init` by a setting, which changes every server.
+pub(super) fn changed_rules(rules: &str) -> String {
+    format!("{rules}    configuration: {{loglevel: warn}}\n")
+}
+
 impl BenchRun<'_> {
     /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start
     /// of the command to its end. It is an error unless the command finds that change for all of them.
@@ -23,10 +28,9 @@ impl BenchRun<'_> {
             return Ok(None);
         }
 
-        // In this network, `helper` is the file of the rules. The new line extends its last rule.
+        // In this network, `helper` is the file of the rules.
         let rules = std::fs::read_to_string(&network.helper).map_err(LabError::setup("the rules"))?;
-        let changed = rules + "    configuration: {loglevel: warn}\n";
-        std::fs::write(&network.helper, changed).map_err(LabError::setup("the rules"))?;
+        std::fs::write(&network.helper, changed_rules(&rules)).map_err(LabError::setup("the rules"))?;
         tokio::time::sleep(RULES_RELOAD_TIME).await;
 
         let mut command = Command::new(&self.programs.provisioner);

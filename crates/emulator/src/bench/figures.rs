@@ -76,6 +76,9 @@ pub(crate) struct RunFigures {
     pub(crate) per_minute: f64,
     /// Without its helpers.
     pub(crate) provisioner: Consumption,
+    /// The share of its busiest thread in the first instance's CPU time, in percent.
+    #[serde(skip)]
+    pub(crate) busiest_thread: Option<f64>,
     /// Seconds.
     pub(crate) helpers_cpu_s: f64,
     /// The disk space of the first instance's `state_dir`.

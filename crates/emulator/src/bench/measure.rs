@@ -188,6 +188,7 @@ impl BenchRun<'_> {
             self.make_rules_read_facts(&setup.network)?;
             self.add_second_network(&setup.network, children).await?;
             self.adapt_init_config(&setup)?;
+            self.open_pages(&setup)?;
             return Ok(setup);
         }
         let (port, metrics_port) = (free_port()?, free_port()?);
@@ -482,6 +483,7 @@ impl BenchRun<'_> {
             serving_s: seconds(fleet.latest.times.start_to_serving_ms.unwrap_or(0)),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
             provisioner: Consumption::between(usage_before.instances, instances),
+            busiest_thread: children.provisioner.as_ref().and_then(ChildProcess::busiest_thread_percent),
             helpers_cpu_s: instances
                 .children_cpu
                 .saturating_sub(usage_before.instances.children_cpu)

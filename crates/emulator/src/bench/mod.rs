@@ -4,6 +4,7 @@
 mod admission;
 mod chart;
 mod cluster;
+mod commands;
 mod deliveries;
 mod diff;
 mod figures;
@@ -366,6 +367,10 @@ pub(crate) struct BenchSetting {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) skips_status: bool,
+    /// Afterwards times the commands and pages of operators.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) times_commands: bool,
     /// Number of provisioner workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,

@@ -108,6 +108,16 @@ impl ChildProcess {
         Usage::of(self.child.id()?)
     }
 
+    /// The share of its busiest thread in its CPU time so far.
+    pub(crate) fn busiest_thread_percent(&self) -> Option<f64> {
+        let pid = self.child.id()?;
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+        let stats = threads
+            .filter_map(|thread| ProcessStat::read(format!("{pid}/task/{}", thread.file_name().display())));
+        let most = stats.map(|stat| stat.cpu).max()?;
+        Some(100.0 * most.div_duration_f64(self.usage()?.cpu)).filter(|percent| percent.is_finite())
+    }
+
     /// The CPU time of all its descendants that still run, and of their children that have ended.
     pub(crate) fn running_children_cpu(&self) -> Duration {
         let mut unvisited = self.child.id().map_or_default(children_of);

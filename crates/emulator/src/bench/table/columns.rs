@@ -64,6 +64,9 @@ pub(super) const CPU_TIME: FigureColumn =
 pub(super) const MEMORY: FigureColumn =
     FigureColumn::new("peak memory, MiB", 0, |run| Some(run.provisioner.peak_rss_mib));
 
+pub(super) const BUSIEST_THREAD: FigureColumn =
+    FigureColumn::new("busiest thread, %", 0, |run| run.busiest_thread);
+
 pub(super) const JOURNAL: FigureColumn = FigureColumn::new("journal, MiB", 1, |run| run.journal_mib);
 
 pub(super) const FAILURES: FigureColumn =

@@ -13,6 +13,8 @@ use quartermaster_common::exit::Exit;
 
 use self::columns::FigureColumn;
 use self::rows::{FigureRow, FigureTable, MeasuredProgram};
+use super::commands::CommandTimes;
+use super::figures::Spread;
 use super::report::{MachineInfo, Versions};
 use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, split_command};
 use crate::program;
@@ -25,7 +27,8 @@ pub struct FiguresArgs {
     /// paths of its configuration files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
-    /// Also benchmark this older `quartermaster` binary, in the tables init, certificates, instances and memory
+    /// Also benchmark this older `quartermaster` binary, in the tables init, certificates, instances, memory and
+    /// commands
     #[arg(long, value_name = "PROGRAM", value_parser = existing_program)]
     older: Option<PathBuf>,
     /// The tables to measure
@@ -33,10 +36,10 @@ pub struct FiguresArgs {
         long,
         value_name = "TABLE,...",
         value_delimiter = ',',
-        default_value = "init,fleets,certificates,instances,memory,renewal,slow-helper"
+        default_value = "init,fleets,certificates,instances,memory,renewal,slow-helper,commands"
     )]
     tables: Vec<FigureTable>,
-    /// Number of servers in the smallest fleet. The other fleets have 2, 3, 10 and 50 times as many servers
+    /// Number of servers in the smallest fleet. The other fleets have 2, 3, 10, 20 and 50 times as many servers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     servers: u16,
     /// Number of runs for each row, of which the median is shown
@@ -87,6 +90,7 @@ struct MeasuredRow<'a> {
     programs: BenchPrograms,
     other_provisioner: Option<&'a [String]>,
     runs: Vec<RunFigures>,
+    commands: Vec<CommandTimes>,
 }
 
 /// `first` is the text of the first two headings.
@@ -121,6 +125,25 @@ fn print_ratios(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
     }
 }
 
+/// Prints a column for each row, if the table has timed commands.
+fn print_commands(rows: &[MeasuredRow<'_>]) {
+    let Some(timed) = rows.iter().find_map(|row| row.commands.first()) else { return };
+    let heads: Vec<_> = rows
+        .iter()
+        .map(|MeasuredRow { row, .. }| format!("{}, {} servers", row.title(), row.setting.servers))
+        .collect();
+    print(&format!("\n| seconds | {} |\n|---|{}", heads.join(" | "), "---|".repeat(heads.len())));
+
+    for (index, (what, _)) in timed.iter().enumerate() {
+        let cell = |row: &MeasuredRow<'_>| {
+            let seconds: Option<Vec<_>> = row.commands.iter().map(|times| times.get(index)?.1).collect();
+            seconds
+                .map_or_else(|| "failed".to_owned(), |seconds| format!("{:.2}", Spread::of(seconds).median))
+        };
+        print(&format!("| `{what}` | {} |", rows.iter().map(cell).collect::<Vec<_>>().join(" | ")));
+    }
+}
+
 struct Tables {
     programs: BenchPrograms,
     children: Children,
@@ -134,8 +157,26 @@ impl Tables {
         for table in &args.tables {
             print("");
             self.print_table(*table, args, against).await?;
+            if matches!(table, FigureTable::Commands) {
+                self.print_mesh_commands(args.servers).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Measures a mesh of 600 machines for each 1,000 servers, and one that is a tenth as large.
+    async fn print_mesh_commands(&self, servers: u16) -> Result<(), LabError> {
+        let small = (u32::from(servers) * 6).div_ceil(100);
+        let mut command = tokio::process::Command::new(&self.programs.lab);
+        command.args(["bench-mesh", "--phases", "commands", "--modules", "5", "--values", "5"]);
+        command.args(["--grow-from", &small.to_string(), "--machines", &(10 * small).to_string()]);
+        command.arg("--nats-server").arg(&self.programs.nats_server);
+
+        print("");
+        let status = command.status().await;
+        let status = status.map_err(|source| LabError::Start { name: "bench-mesh".to_owned(), source })?;
+        let failed = || LabError::Ended { how: format!("bench-mesh ended with {status}"), log: Vec::new() };
+        status.success().then_some(()).ok_or_else(failed)
     }
 
     async fn print_table(
@@ -155,18 +196,27 @@ impl Tables {
                 (MeasuredProgram::Choria, _, Some(command)) => (current, Some(command)),
                 _ => continue,
             };
-            rows.push(MeasuredRow { row, programs, other_provisioner, runs: Vec::new() });
+            rows.push(MeasuredRow {
+                row,
+                programs,
+                other_provisioner,
+                runs: Vec::new(),
+                commands: Vec::new(),
+            });
         }
 
         // The rows alternate, so that a change in the machine's speed affects all rows alike.
         for _ in 0..args.runs {
-            for MeasuredRow { row, programs, other_provisioner, runs } in &mut rows {
-                runs.push(self.measure(programs, &row.setting, *other_provisioner).await?);
+            for MeasuredRow { row, programs, other_provisioner, runs, commands } in &mut rows {
+                let (figures, times) = self.measure(programs, &row.setting, *other_provisioner).await?;
+                runs.push(figures);
+                commands.extend(times);
             }
         }
 
         print_medians(&rows, table.columns());
         print_ratios(&rows, table.columns());
+        print_commands(&rows);
         Ok(())
     }
 
@@ -177,16 +227,21 @@ impl Tables {
         programs: &BenchPrograms,
         setting: &BenchSetting,
         other_provisioner: Option<&[String]>,
-    ) -> Result<RunFigures, LabError> {
+    ) -> Result<(RunFigures, Option<CommandTimes>), LabError> {
         let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
         let mut run = BenchRun { programs, setting, other_provisioner, dir: &dir, view: &mut view };
         let setup = run.set_up_network(&mut self.children).await?;
         let figures = run.measure(&setup, &mut self.children).await;
+        let times = if setting.times_commands && figures.is_ok() {
+            Some(run.time_commands(&setup).await)
+        } else {
+            None
+        };
         self.children.stop().await;
         self.children = Children::default();
         let figures = figures?;
         if figures.is_complete() && (figures.duplicate_configures == 0 || other_provisioner.is_some()) {
-            return Ok(figures);
+            return Ok((figures, times.transpose()?));
         }
         let RunFigures { provisioned, servers, duplicate_configures, .. } = figures;
         let how = format!(

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::columns::{
-    CPU_TIME, DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, RATE, RENEWAL, TIME_TO_SERVICE,
+    BUSIEST_THREAD, CPU_TIME, DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, RATE, RENEWAL,
+    TIME_TO_SERVICE,
 };
 use crate::bench::{BenchSetting, CanaryMode};
 
@@ -24,6 +25,7 @@ pub(super) enum FigureTable {
     Memory,
     Renewal,
     SlowHelper,
+    Commands,
 }
 
 /// The provisioner of a row. The row is left out if the command line doesn't name that program.
@@ -61,7 +63,7 @@ impl FigureTable {
     pub(super) const fn columns(self) -> &'static [FigureColumn] {
         match self {
             Self::Init | Self::Certificates => &[RATE, FAILURES, CPU_TIME, MEMORY],
-            Self::Fleets => &[RATE, CPU_TIME, MEMORY],
+            Self::Fleets | Self::Commands => &[RATE, CPU_TIME, BUSIEST_THREAD, MEMORY],
             Self::Instances => &[RATE, CPU_TIME, MEMORY, DELIVERIES, DELIVERED],
             Self::SlowHelper => &[RATE, CPU_TIME],
             Self::Renewal => &RENEWAL,
@@ -129,6 +131,8 @@ impl FigureTable {
                 with_helper(Current, "Python helper, preloaded", "preload").divided_by(Choria, PYTHON),
                 with_helper(Choria, PYTHON, "python"),
                 with_helper(Current, PYTHON, "python").divided_by(Choria, PYTHON),
+                with_helper(Older, PYTHON, "python").divided_by(Current, PYTHON),
+                with_helper(Older, SHELL, "exec").divided_by(Current, SHELL),
                 with_helper(Current, SHELL, "exec").divided_by(Choria, SHELL),
                 with_helper(Choria, SHELL, "exec"),
             ],
@@ -153,6 +157,14 @@ impl FigureTable {
                 new_instance(Older, "two facts", true),
                 new_instance(Older, "9 kB of facts", false),
             ],
+            Self::Commands => [2 * servers, 20 * servers]
+                .into_iter()
+                .flat_map(|servers| [Current, Older].map(|program| (program, servers)))
+                .map(|(program, servers)| {
+                    let setting = BenchSetting { servers, times_commands: true, ..init.clone() };
+                    FigureRow { program, name: "rules", setting, base: None }
+                })
+                .collect(),
             Self::Fleets => vec![
                 large("settings of `init`", &|_| {}),
                 large("without canary rollout or fleet connection", &|it| it.staging = CanaryMode::Off),

@@ -4,6 +4,7 @@
 //! `phases.rs` in it. A run is listed before it begins, so that its figures so far are printed after an
 //! interruption.
 
+mod commands;
 mod phases;
 mod results;
 mod site;

@@ -14,6 +14,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::MeshBenchArgs;
+use super::commands::time_commands;
 use super::results::{MeshRun, cell};
 use super::site::{ExpectedFile, INVITATION, SiteSize};
 use crate::mesh::cli::ProgressLog;
@@ -54,6 +55,8 @@ pub(super) enum MeshPhase {
     Idle,
     /// An operator runs `status`
     Status,
+    /// An operator runs each command that only reads
+    Commands,
     /// An operator compares a change of every file with all machines, with `diff --live`
     Preview,
     /// A bad secret is rolled out and then rolled back
@@ -106,6 +109,11 @@ impl<'a> Measurement<'a> {
                 MeshPhase::One => self.change_one().await?,
                 MeshPhase::Idle => self.idle(args.idle).await,
                 MeshPhase::Status => self.status().await?,
+                MeshPhase::Commands => {
+                    for (line, seconds) in time_commands(&self.mesh).await? {
+                        self.add_figure(&format!("`{line}`, s"), seconds);
+                    }
+                }
                 MeshPhase::Preview => self.preview().await?,
                 MeshPhase::Rollback => self.roll_back().await?,
                 MeshPhase::Stall => self.stall(args.stall).await?,
@@ -445,7 +453,7 @@ fn bucket_sum(page: &Value, counter: &str) -> u64 {
     streams.filter(is_for_machines).filter_map(|stream| stream.pointer(counter)?.as_u64()).sum()
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
+pub(super) fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
 }
