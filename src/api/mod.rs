@@ -39,6 +39,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::scheduler::{HostQuery, SchedulerHandle};
 use quartermaster_actors::servers::ServerTracker;
+use quartermaster_actors::service::Listeners;
 use quartermaster_common::supervise::{AskError, SendRefused, SupervisorHandle};
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -102,6 +103,7 @@ pub struct ApiContext {
     pub cluster: Arc<dyn Fn() -> ClusterView + Send + Sync>,
     /// `None` without a cluster or without the control service.
     pub peers: Option<Arc<Peers>>,
+    pub listeners: Arc<Listeners>,
     /// The supervisor, for the state of every actor and its heartbeat.
     pub supervisor: SupervisorHandle,
     /// Returns what is wrong now.

@@ -225,6 +225,9 @@ struct PingReply {
     version: &'static str,
     /// `leading`, `sharing` (works together with other instances), `standby`, `paused` or `draining`.
     role: String,
+    /// Identities of all instances that receive the same requests. Missing if the instance doesn't know them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instances: Option<Vec<String>>,
 }
 
 /// Status of an instance and its fleet.
@@ -378,6 +381,7 @@ async fn ping(api: Arc<ApiContext>, _: NoFields) -> Result<PingReply, ApiError> 
         site: api.site.clone(),
         version: env!("CARGO_PKG_VERSION"),
         role: api.ready().role,
+        instances: api.listeners.names(),
     })
 }
 

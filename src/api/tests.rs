@@ -42,6 +42,7 @@ pub(crate) fn parts(supervisor: SupervisorHandle) -> ApiContext {
         }),
         cluster: Arc::new(ClusterView::default),
         peers: None,
+        listeners: Arc::default(),
         supervisor,
         warnings: Arc::new(Vec::new),
         advice: Arc::new(Vec::new),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quartermaster_actors::broker::{LinkHandle, LinkObserver};
 use quartermaster_actors::discovery::StartDiscovery;
 use quartermaster_actors::model::LinkEvent;
-use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
+use quartermaster_actors::service::{Listeners, OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::VaultEnvironment;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::config::Choice as _;
@@ -39,6 +39,7 @@ pub(super) struct ControlService {
     pub handle: Option<ServiceHandle>,
     /// `None` without `operators` or `fleet`.
     pub for_operators: Option<ServiceHandle>,
+    pub listeners: Arc<Listeners>,
     pub children: Vec<Box<dyn SupervisedChild>>,
 }
 
@@ -47,14 +48,16 @@ impl ControlService {
     pub(super) fn build(config: &Config, network: &NetworkAccess, daemon: &LinkHandle) -> Self {
         let responder = ControlResponder::new(&config.identity);
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
+        let listeners = Arc::default();
         if !config.control.enabled {
-            return Self { link: daemon.clone(), responder, handle: None, for_operators: None, children };
+            let link = daemon.clone();
+            return Self { link, responder, handle: None, for_operators: None, listeners, children };
         }
 
         let link = link(config, network, daemon, &mut children);
-        let handle = ServiceHandle::new(service_settings(config, &link, &responder));
+        let handle = ServiceHandle::new(service_settings(config, &link, &responder, &listeners));
         children.push(Box::new(handle.child(RestartPolicy::standard())));
-        Self { link, responder, handle: Some(handle), for_operators: None, children }
+        Self { link, responder, handle: Some(handle), for_operators: None, listeners, children }
     }
 
     /// Also answers the people in the file `operators`. They log in as ordinary Choria clients, so only the
@@ -74,7 +77,7 @@ impl ControlService {
         let handle = ServiceHandle::unlisted(ServiceSettings {
             prefix: REQUESTS.to_owned(),
             handler: OperatorGate::handler(file, config.identity.clone(), self.responder.clone()),
-            ..service_settings(config, link, &self.responder)
+            ..service_settings(config, link, &self.responder, &self.listeners)
         });
         self.children.push(Box::new(handle.child(RestartPolicy::standard())));
         self.for_operators = Some(handle);
@@ -102,7 +105,12 @@ pub(super) fn link(
     link
 }
 
-fn service_settings(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> ServiceSettings {
+fn service_settings(
+    config: &Config,
+    link: &LinkHandle,
+    responder: &ControlResponder,
+    listeners: &Arc<Listeners>,
+) -> ServiceSettings {
     let prefix = config.control.subject_prefix.clone();
     let instance = config.identity.clone();
     let metadata = [("site", config.site.clone()), ("instance", instance.clone())];
@@ -117,6 +125,8 @@ fn service_settings(config: &Config, link: &LinkHandle, responder: &ControlRespo
         handler: responder.handler(),
         busy: responder.busy(),
         link: link.clone(),
+        // A broker user for control alone need not be allowed to publish requests.
+        listeners: (!config.control.has_own_connection()).then(|| Arc::clone(listeners)),
         prefix,
         instance,
     }
@@ -172,6 +182,7 @@ pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHand
         link: Arc::new(move || link.snapshot()),
         cluster: cluster_source(config, parts),
         peers: peers(config, &parts.service.link),
+        listeners: Arc::clone(&parts.service.listeners),
         supervisor: supervisor.clone(),
         warnings: warning_source(config, parts),
         advice: advice_source(parts.service.handle.clone()),

@@ -6,6 +6,7 @@
 //! each. That is why the implementation in the NATS client library isn't used: it belongs to one connection, and it
 //! puts every endpoint into a queue group.
 
+mod listeners;
 mod serve;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 
+pub use self::listeners::Listeners;
 use self::serve::{EndpointStats, serve};
 use crate::broker::LinkHandle;
 
@@ -157,6 +159,8 @@ pub struct ServiceSettings {
     /// The response if there are too many requests.
     pub busy: EndpointReply,
     pub link: LinkHandle,
+    /// A listed service keeps this up to date by pinging all instances. `None` if it must not.
+    pub listeners: Option<Arc<Listeners>>,
 }
 
 /// Explains [`ServiceSnapshot::open_to_all`] to users.

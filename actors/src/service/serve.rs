@@ -23,6 +23,7 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::listeners::Listener;
 use super::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSettings, ServiceShared};
 use crate::broker::{PublishFault, RawMessage, Session};
 
@@ -136,8 +137,16 @@ impl RequestServer {
             self.answer_queue(commands, session),
             self.answer_queue(queries, session),
             self.warn_if_open_to_all(session.as_ref()),
+            self.follow_listeners(),
         );
         std::future::pending::<()>().await;
+    }
+
+    async fn follow_listeners(&self) {
+        let ServiceSettings { listeners, link, prefix, .. } = &self.service.settings;
+        if let Some(listeners) = listeners.as_ref().filter(|_| self.service.is_listed) {
+            listeners.follow(link, prefix, &self.service.listener()).await;
+        }
     }
 
     /// Warns if clients without credentials may send commands. One command's subject stands for all of them.
@@ -172,6 +181,13 @@ impl RequestServer {
                     reply = escape_bounded(reply, MAX_HEADER_CHARS),
                     "Ignored a request whose reply subject is not an inbox: it must begin with _INBOX. or _INBOX_"
                 );
+                continue;
+            }
+
+            let listeners = self.service.settings.listeners.as_ref();
+            if listeners.is_some_and(|listeners| listeners.note_request(request.reply.as_deref())) {
+                let own = serde_json::to_vec(&self.service.listener()).unwrap_or_default();
+                respond(session.as_ref(), request.reply, EndpointReply::Answer(own.into())).await;
                 continue;
             }
 
@@ -358,6 +374,10 @@ pub(super) struct EndpointStats {
 }
 
 impl ServiceShared {
+    fn listener(&self) -> Listener {
+        Listener { instance: self.settings.instance.clone(), id: self.id.clone() }
+    }
+
     /// Records that a request to the endpoint with this index was answered.
     fn count_request(&self, endpoint: usize, took: Duration, error: Option<String>) {
         let mut stats = self.stats.lock();

@@ -103,6 +103,7 @@ impl Rig {
                 endpoint("hold", EndpointKind::Command),
             ],
             handler,
+            listeners: None,
             busy: EndpointReply::Fault {
                 status: 429,
                 text: "busy".to_owned(),

@@ -81,7 +81,8 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
 
         // A cursor on an empty page would never end the list.
         let is_empty = hosts_on_page(&page).is_empty();
-        let hosts = [hosts_on_page(body), hosts_on_page(&page)].concat();
+        let mut hosts = take_hosts(body);
+        hosts.append(&mut take_hosts(&mut page));
         if let Some(fields) = page.as_object_mut() {
             fields.insert("hosts".to_owned(), hosts.into());
         }
@@ -90,6 +91,10 @@ pub(crate) async fn append_pages<Reply: Future<Output = Option<InstanceReply>>>(
             return Ok(());
         }
     }
+}
+
+fn take_hosts(page: &mut Value) -> Vec<Value> {
+    page.get_mut("hosts").and_then(Value::as_array_mut).map_or_default(std::mem::take)
 }
 
 fn hosts_on_page(page: &Value) -> &[Value] {

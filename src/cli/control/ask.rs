@@ -1,12 +1,14 @@
 //! Sends the requests of a command to instances, and collects their replies with [`crate::api::client`].
 //!
-//! The number of instances is not known in advance. So a request to all of them is sent together with a ping, and
-//! ends when everybody who answered the ping has replied and nothing more arrives. With the credentials of an admin
+//! The number of instances is not known in advance. So a request to all of them is sent together with a ping, whose
+//! replies name the instances that each one has heard of. The request ends when all of those have replied. If they
+//! don't, or if an instance names none, it ends when everybody who answered the ping has replied and nothing more
+//! arrives. With the credentials of an admin
 //! or reader, requests and replies are encrypted with that operator's key.
 //!
 //! Only one instance reprovisions servers, so only its reply to `reprovision` has a plan.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use futures::stream::BoxStream;
 use quartermaster_actors::broker::BrokerClient;
 use quartermaster_actors::preflight::ROW_LOOKUPS_WITHIN;
 use quartermaster_common::telemetry::plain_text;
+use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -38,6 +41,9 @@ use crate::daemon::{BrokerUnreachable, ControlClient, Route};
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// The quiet period is at least the timeout divided by this.
 const QUIET_DIVISOR: u32 = 20;
+/// The quiet period is divided by this once all instances that the others know have replied. The rest is for one that
+/// has only just started.
+const ALL_HEARD_DIVISOR: u32 = 15;
 /// How many servers of each instance `hosts` lists without `--limit`.
 const DEFAULT_HOSTS: u64 = 100;
 /// Maximum number of replies, far above any real number of instances.
@@ -298,14 +304,15 @@ impl<'a> Instances<'a> {
         let quiet = QUIET_PERIOD.max(self.access.timeout / QUIET_DIVISOR);
         let mut last_heard = Instant::now();
         let mut replies: Vec<InstanceReply> = Vec::new();
-        let mut present: BTreeSet<String> = BTreeSet::new();
+        let mut present: BTreeMap<String, Option<Vec<String>>> = BTreeMap::new();
         let mut no_reply_reason = "the request timed out";
 
         loop {
-            let all_known_replied = present.iter().all(|name| has_replied(&replies, name));
+            let all_known_replied = present.keys().all(|name| has_replied(&replies, name));
             // The instance that makes the plan may be too slow even for the ping.
             let awaits_plan = needs_plan && replies.iter().all(InstanceReply::is_without_plan);
             let is_complete = !replies.is_empty() && all_known_replied && !awaits_plan;
+            let quiet = if are_all_heard(&present, &replies) { quiet / ALL_HEARD_DIVISOR } else { quiet };
             let until = if is_complete { deadline.min(last_heard + quiet) } else { deadline };
 
             tokio::select! {
@@ -321,6 +328,9 @@ impl<'a> Instances<'a> {
                             operators.json on the instances is outdated";
                         continue;
                     };
+                    if let (Ok(reply), "ping") = (&reply, operation) {
+                        present.insert(reply.instance.clone(), named_instances(reply));
+                    }
                     replies.push(reply.unwrap_or_else(|why| {
                         InstanceReply::unreadable(instance.unwrap_or("unknown instance"), why)
                     }));
@@ -330,7 +340,7 @@ impl<'a> Instances<'a> {
                 }
                 Some(message) = pings.next() => {
                     if let Some(Ok(reply)) = self.open(&message) {
-                        present.insert(reply.instance);
+                        present.insert(reply.instance.clone(), named_instances(&reply));
                     }
                 }
                 else => return Err(disconnected()),
@@ -348,7 +358,7 @@ impl<'a> Instances<'a> {
         }
 
         replies.sort_by(|a, b| a.instance.cmp(&b.instance));
-        let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
+        let silent: Vec<_> = present.into_keys().filter(|name| !has_replied(&replies, name)).collect();
         if replies.is_empty() && silent.is_empty() {
             return Err(AskFault::NoReply(no_reply_reason));
         }
@@ -393,6 +403,24 @@ impl<'a> Instances<'a> {
 /// Whether one of the instances must answer this request with a plan for reprovisioning.
 pub(super) fn needs_plan(operation: &str, fields: &RequestFields) -> bool {
     operation == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
+}
+
+/// The instances that a reply to a ping names.
+fn named_instances(reply: &InstanceReply) -> Option<Vec<String>> {
+    Vec::deserialize(reply.body.as_ref().ok()?.get("instances")?).ok()
+}
+
+/// Whether each instance that has replied has also said which instances there are, and all of those have replied.
+fn are_all_heard(present: &BTreeMap<String, Option<Vec<String>>>, replies: &[InstanceReply]) -> bool {
+    // Two instances may have the same name by mistake.
+    let have_replied = |named: &Vec<String>| {
+        named
+            .chunk_by(String::eq)
+            .all(|same| replies.iter().filter(|reply| same.contains(&reply.instance)).count() >= same.len())
+    };
+    replies
+        .iter()
+        .all(|reply| present.get(&reply.instance).and_then(Option::as_ref).is_some_and(have_replied))
 }
 
 fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {

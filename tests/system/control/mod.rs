@@ -5,6 +5,7 @@ pub mod creds;
 mod flood;
 mod forget;
 mod late;
+mod listeners;
 mod mistakes;
 mod names;
 mod operations;
