@@ -151,9 +151,12 @@ pub(crate) struct HostSnapshot {
     /// Name of the host.
     #[schema(value_type = String)]
     pub name: Identity,
-    /// The host's facts and the configuration it received, encrypted. Null if the instance does not have them.
+    /// What the host reported and the configuration it received, encrypted. Null if the instance does not have them.
     #[schema(value_type = Option<String>)]
-    pub snapshot: Option<SealedSnapshot>,
+    snapshot: Option<SealedSnapshot>,
+    /// Its encrypted facts, unless `snapshot` contains them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    facts: Option<String>,
     /// The times `began` and `expires` of its credentials, in Unix seconds. Missing if that is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -161,6 +164,12 @@ pub(crate) struct HostSnapshot {
     /// The host key binding of the name.
     #[schema(value_type = Object)]
     pub binding: NameBinding,
+}
+
+impl HostSnapshot {
+    pub(crate) fn snapshot_with_facts(&self) -> Option<SealedSnapshot> {
+        Some(self.snapshot.clone()?.with_encoded_facts(self.facts.as_deref()))
+    }
 }
 
 /// The servers that names and patterns select.
@@ -310,8 +319,9 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest, audience: Audience) ->
 async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<SnapshotsPage, ApiError> {
     let began = tokio::time::Instant::now();
     let unreadable = |error| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
-    let entry = |name: &Identity, snapshot| HostSnapshot {
+    let entry = |name: &Identity, snapshot: Option<SealedSnapshot>| HostSnapshot {
         name: name.clone(),
+        facts: snapshot.as_ref().and_then(SealedSnapshot::encoded_facts),
         snapshot,
         term: api.tracker.forecaster.credential_term(name),
         binding: api.tracker.store.admissions().map_or_default(|admissions| admissions.binding(name)),

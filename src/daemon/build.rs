@@ -43,7 +43,9 @@ use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
 const SERVER_COMPONENT: &str = "server";
-const HOST_THREADS: usize = 2;
+/// The attempts' actors get a thread for each core, within these limits.
+const MIN_HOST_THREADS: usize = 2;
+const MAX_HOST_THREADS: usize = 8;
 const MAX_QUEUED_REQUESTS: usize = 1024;
 
 /// Handles and child specs of all actors.
@@ -250,7 +252,7 @@ pub(super) fn build(
 
     let scheduler_settings = SchedulerSettings {
         attempts,
-        threads: HOST_THREADS,
+        threads: quartermaster_common::threads::cores().clamp(MIN_HOST_THREADS, MAX_HOST_THREADS),
         host_ping_every: options.heartbeats.hosts_every,
         roster: settings::roster(config).restore(restored, &tracker, unix_ms()),
         publish: Arc::new(publish),

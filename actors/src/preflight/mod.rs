@@ -15,6 +15,7 @@ pub(crate) mod programs;
 mod route;
 mod rows;
 pub(crate) mod settings;
+mod threads;
 
 use std::sync::Arc;
 

@@ -90,6 +90,17 @@ impl SealedSnapshot {
         Self { content: self.content, facts: self.facts.or(facts) }
     }
 
+    /// The attached facts in Base64, which a command gets beside the snapshot.
+    pub fn encoded_facts(&self) -> Option<String> {
+        self.facts.as_ref().map(|facts| STANDARD_NO_PAD.encode(facts))
+    }
+
+    /// Attaches the result of [`Self::encoded_facts`]. Damaged facts count as missing.
+    #[must_use]
+    pub fn with_encoded_facts(self, encoded: Option<&str>) -> Self {
+        self.with_facts(encoded.and_then(|text| STANDARD_NO_PAD.decode(text).ok()).map(SealedFacts::from))
+    }
+
     pub(crate) const fn take_facts(&mut self) -> Option<SealedFacts> {
         self.facts.take()
     }
@@ -263,16 +274,17 @@ impl SnapshotKeys {
     }
 
     /// Encrypts the snapshot again for a command, which has the deployment's configuration but not our own key. No
-    /// command needs the rollback configuration, which may have secrets.
+    /// command needs the rollback configuration, which may have secrets. Attached facts stay as they are, because the
+    /// snapshot contains their key.
     pub(crate) fn reseal_for_command(
         &self,
         host: &Identity,
         sealed: &SealedSnapshot,
     ) -> Option<SealedSnapshot> {
-        let mut snapshot = self.open(host, sealed)?;
+        let mut snapshot: ServerSnapshot = decompress(&self.decrypt(host, sealed)?)?;
         snapshot.sent = snapshot.sent_with_texts();
         snapshot.reply = None;
-        seal_as_one_value(self.shared_key()?, host, &mut snapshot)
+        Some(seal_as_one_value(self.shared_key()?, host, &mut snapshot)?.with_facts(sealed.facts.clone()))
     }
 
     /// The deployment key that decrypts this snapshot. The journal stores an encrypted copy of that key, so that it can

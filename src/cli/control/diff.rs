@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use quartermaster_actors::model::{
     InvalidSelector, PreflightGroup, PreflightOutcome, PreflightResult, SelectionError, Selectors,
@@ -324,8 +325,9 @@ impl FleetDiff {
                 instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
             confirmed = page.confirmed_destinations.unwrap_or(confirmed);
             for host in page.hosts {
+                let snapshot = host.snapshot_with_facts();
                 bindings.insert(host.name.clone(), host.binding);
-                cases.push(PreflightInput { host: host.name, snapshot: host.snapshot, term: host.term });
+                cases.push(PreflightInput { host: host.name, snapshot, term: host.term });
             }
 
             let Some(next) = page.next else { break page.state_dir };
@@ -333,8 +335,12 @@ impl FleetDiff {
         };
 
         let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
-        let preflight_checker =
-            candidate_checker(&candidate.config, candidate.decider(), binding_of, state_dir.as_deref());
+        let preflight_checker = Arc::new(candidate_checker(
+            &candidate.config,
+            candidate.decider(),
+            binding_of,
+            state_dir.as_deref(),
+        ));
 
         // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
@@ -354,7 +360,7 @@ impl FleetDiff {
         }
 
         for batch in cases.chunks(BATCH_SIZE) {
-            for (case, mut result) in batch.iter().zip(preflight_checker.run_preflight(batch).await) {
+            for (case, mut result) in batch.iter().zip(preflight_checker.check_on_threads(batch).await) {
                 confirmed.correct(&case.host, &mut result);
                 self.results.insert(case.host.to_string(), result.with_policy_diffs());
             }

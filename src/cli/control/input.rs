@@ -41,8 +41,8 @@ pub(crate) fn real_input(config: &Config, name: &Identity) -> Result<(HelperInpu
     let mut found = Vec::new();
     for page in &pages {
         let Some(host) = page.hosts.first() else { continue };
-        let Some(sealed) = &host.snapshot else { continue };
-        match snapshot_keys(config, page.state_dir.as_deref()).open(&host.name, sealed) {
+        let Some(sealed) = host.snapshot_with_facts() else { continue };
+        match snapshot_keys(config, page.state_dir.as_deref()).open(&host.name, &sealed) {
             Some(snapshot) => found.push((snapshot, &page.instance)),
             None => {
                 why = "the server's stored input cannot be decrypted without the instance's `state_dir` or \

@@ -28,10 +28,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::{OptionFuture, RemoteHandle, join_all};
 use parking_lot::Mutex;
-use quartermaster_common::threads::{cores, spawn, spawn_blocking};
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -42,6 +41,7 @@ use self::results::{CheckTrigger, FinishedBatch};
 use self::selection::KeptSelections;
 use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
+use super::threads::{batches_at_once, on_another_thread};
 use crate::model::PreflightResult;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixMillis;
@@ -59,8 +59,6 @@ const BATCH: usize = 128;
 const SMALL_BATCH: usize = 8;
 /// With more record changes than this between two batches, provisioning is busy and needs the CPU.
 const BUSY_RECORD_CHANGES: u64 = 300;
-/// The most threads that share a batch for which an operator waits.
-const MAX_THREADS: usize = 4;
 /// How often all servers are checked although no change is known.
 const ALL_EVERY: Duration = Duration::from_hours(24);
 /// The longest time between two samples. A sample rechecks a few servers to notice what no file shows, such as a
@@ -355,7 +353,7 @@ impl Forecaster {
         }
 
         let mut done = 0;
-        for batch in hosts.chunks(self.batch_size() * self.threads()) {
+        for batch in hosts.chunks(self.batch_size() * batches_at_once(self.decider())) {
             let running = spawn(Arc::clone(self).preflight_on_threads(batch.to_vec()));
             let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
             if !is_finished {
@@ -370,14 +368,6 @@ impl Forecaster {
         done
     }
 
-    /// How many batches `refresh` checks at once. One, if that would multiply the load on the helper or the inventory.
-    fn threads(&self) -> usize {
-        if self.uses_helper_or_http() {
-            return 1;
-        }
-        cores().min(MAX_THREADS)
-    }
-
     /// Checks the first batch on this thread, and each further batch on a thread of its own.
     async fn preflight_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
         let mut batches = hosts.chunks(self.batch_size());
@@ -388,14 +378,9 @@ impl Forecaster {
         join_all(others).await;
     }
 
-    /// Checks a batch on another thread. Dropping the handle cancels the work, so the thread doesn't outlive this
-    /// runtime.
     fn start_thread(self: &Arc<Self>, hosts: Vec<Identity>) -> RemoteHandle<()> {
         let forecaster = Arc::clone(self);
-        let (work, handle) = async move { forecaster.run_preflight(&hosts).await }.remote_handle();
-
-        spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
-        handle
+        on_another_thread(async move { forecaster.run_preflight(&hosts).await })
     }
 
     /// Checks these servers for an operator who waits: first those without a current result, and then, while `time`
