@@ -5,6 +5,7 @@ export CARGO_TERM_COLOR ?= auto
 export CARGO_INCREMENTAL ?= 0
 
 # The demos and the tests select the same packages and features, so that cargo builds each crate once for all of them.
+# Any example in the selection turns on the features that the tests need.
 WORKSPACE = --workspace --features quartermaster/otel
 BUILD_PROGRAMS = $(CARGO) build $(WORKSPACE) --bins --examples
 
@@ -19,9 +20,9 @@ build:
 # A real broker, 200 emulated servers and the provisioner, live; exit code 0 only if all were provisioned.
 demo:
 	@tools/prepare demo
-	$(BUILD_PROGRAMS)
+	$(CARGO) build $(WORKSPACE) --bin quartermaster --example quartermaster-lab
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  "$(TARGET)/debug/quartermaster-lab" demo $(DEMO_ARGS)
+	  "$(TARGET)/debug/examples/quartermaster-lab" demo $(DEMO_ARGS)
 
 # Two machines of a mesh on this one: broker, vault, engines and clients, live; exit code 0 only if all of it was seen.
 demo-node:

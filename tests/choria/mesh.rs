@@ -1,6 +1,6 @@
 //! Tests that a provisioned Choria server joins a mesh with three settings in the helper's reply.
 
-use quartermaster_emulator::mesh::fleet::{APP, FleetMesh, write_app};
+use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::operator::{OwnBrokerSite, Site as MeshSite};
 use quartermaster_mesh::signer::SigningNkey;

@@ -48,7 +48,7 @@ fn check_help(command: &mut clap::Command, examples: &str) {
 fn every_command_has_a_description_and_examples_that_work() {
     check::<quartermaster::cli::Command>();
     check::<quartermaster_mesh::cli::MeshCommand>();
-    check::<quartermaster_emulator::command::Command>();
+    check::<quartermaster_lab::command::Command>();
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn refusal(line: &str) -> Option<String> {
     let parsed = match words[0].as_str() {
         "quartermaster" => definition::<quartermaster::cli::Command>().try_get_matches_from(&words),
         "quartermaster-lab" => {
-            definition::<quartermaster_emulator::command::Command>().try_get_matches_from(&words)
+            definition::<quartermaster_lab::command::Command>().try_get_matches_from(&words)
         }
         _ => definition::<quartermaster_mesh::cli::MeshCommand>().try_get_matches_from(&words),
     };
@@ -98,6 +98,7 @@ fn recommended_commands_are_whole() {
             ":!*test*",
             ":!*compat*",
             ":!crates/emulator",
+            ":!crates/lab",
         ]),
     );
     let quoted = regex::Regex::new(r"`(quartermaster(?:-mesh)? [a-z][^`]*)`").unwrap();

@@ -36,7 +36,8 @@ pub fn check(packages: &Packages) -> Vec<String> {
         let allowed: &[&str] = match package.trim_start_matches("quartermaster") {
             "" => &["actors", "providers", "vault-client", "proto", "common", "kit"],
             "-actors" => &["providers", "vault-client", "proto", "common", "kit"],
-            "-emulator" => &["mesh", "mesh-proto", "mesh-render", "proto", "common", "kit"],
+            "-lab" => &["emulator", "mesh", "mesh-proto", "mesh-render", "proto", "common", "kit"],
+            "-emulator" => &["proto", "common", "kit"],
             "-mesh" => &["mesh-proto", "mesh-render", "vault-client", "proto", "common", "kit"],
             "-mesh-render" => &["mesh-proto", "proto", "common", "kit"],
             "-mesh-proto" => &["proto", "kit"],

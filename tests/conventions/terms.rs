@@ -39,8 +39,8 @@ const STABLE_TEXTS: [(&str, &str); 9] = [
     ("src/cli/control/status.rs", "verdict: "),
     ("src/cli/control/status.rs", "staging: "),
     // Values in JSON output.
-    ("crates/emulator/src/mesh/bench/machines/phases.rs", ": processor time of "),
-    ("crates/emulator/src/mesh/demo/steps.rs", "the catalogue is valid"),
+    ("crates/lab/src/mesh/bench/machines/phases.rs", ": processor time of "),
+    ("crates/lab/src/mesh/demo/steps.rs", "the catalogue is valid"),
     // Stored in shared records.
     ("actors/src/servers/private.rs", "it could not be called back"),
     // Lock files have the digest of this schema.

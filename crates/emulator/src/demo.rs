@@ -58,7 +58,7 @@ pub struct DemoArgs {
     keep: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &DemoArgs) -> Exit {
+pub fn run(args: &DemoArgs) -> Exit {
     block_on(demo(args))
 }
 

@@ -1,7 +1,7 @@
 //! A mesh that is declared in a folder: `diff`, `apply` and `export`.
 
 use futures::future::join_all;
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};

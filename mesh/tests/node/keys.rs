@@ -1,7 +1,7 @@
 //! Changes to the keys and brokers of a running mesh.
 
 use futures::StreamExt as _;
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::broker::entries::read_entries;
 use quartermaster_mesh_proto::key::{CONFIG, MEMBERS, kv_subject};
 use quartermaster_mesh_proto::rollout::HealthRequest;

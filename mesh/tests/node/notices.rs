@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
 use futures::StreamExt as _;
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh_proto::key::{CONFIG, MACHINES, kv_subject};
 use rustix::process::Signal;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
 use serde_json::{Value, json};

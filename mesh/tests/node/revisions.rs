@@ -1,7 +1,7 @@
 //! Rollouts of whole revisions, and changes that overlap.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh_proto::accounts::kv_stream;
 use quartermaster_mesh_proto::key::CONFIG;
 use quartermaster_mesh_proto::plan::Digest;

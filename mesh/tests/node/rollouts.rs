@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, write_app};
+use quartermaster_lab::mesh::fleet::{APP, EmulatedMachines, write_app};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Secrets go where they are meant to, and a wrong change of one can be seen and reversed.
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};

@@ -1,6 +1,6 @@
 //! Several vaults, and vaults that are new.
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_test_support::kv_lab::{KvLab, MOUNT, private};
 use serde_json::json;
 

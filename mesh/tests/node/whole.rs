@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh_proto::accounts::kv_stream;
 use quartermaster_mesh_proto::key::CONFIG;
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};

@@ -1,6 +1,6 @@
 //! Tests the page of `quartermaster-mesh serve` in a browser.
 
-use quartermaster_emulator::mesh::fleet::{APP, FleetMesh, write_app};
+use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_test_support::broker::free_port;
 use quartermaster_test_support::require;
 use serde_json::Value;

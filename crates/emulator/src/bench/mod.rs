@@ -20,7 +20,7 @@ mod report;
 mod restart;
 mod rules;
 mod soak;
-pub(crate) mod table;
+pub mod table;
 
 pub(crate) use figures::RunFigures;
 pub(crate) use files::set_key;
@@ -90,7 +90,7 @@ pub struct BenchArgs {
 }
 
 /// Runs the measurement and prints the result.
-pub(crate) fn run(args: &BenchArgs) -> Exit {
+pub fn run(args: &BenchArgs) -> Exit {
     // The provisioner of a run starts this same command as its helper.
     if let Some(dir) = &args.sign_as {
         return helpers::answer(dir);

@@ -142,7 +142,7 @@ pub struct EmulateArgs {
 }
 
 /// Runs the fleet until it is told to stop. Logging must already be set up, on standard error.
-pub(crate) fn run(args: &EmulateArgs) -> Exit {
+pub fn run(args: &EmulateArgs) -> Exit {
     let outcome = match &args.prepare {
         Some(dir) => write_files(args, dir),
         None => emulate(args),

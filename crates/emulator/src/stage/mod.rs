@@ -3,7 +3,7 @@
 
 mod process;
 
-pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, start_broker};
+pub use process::{ChildProcess, NatsServerArg, Usage, free_port, start_broker};
 
 use std::io;
 use std::io::{IsTerminal as _, Write as _};
@@ -20,9 +20,6 @@ use tokio::time::Instant;
 use crate::emulate::PrepareError;
 use crate::terminal::{interrupted, report_error};
 
-use quartermaster_mesh::client::service::NodeError;
-use quartermaster_mesh::error::MeshError;
-
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
     #[error("nats-server not found: install it in the PATH, use --nats-server, or run tools/get-nats-server")]
@@ -34,9 +31,7 @@ pub enum LabError {
     #[error("could not prepare the network")]
     Prepare(#[from] PrepareError),
     #[error("could not prepare the mesh")]
-    Mesh(#[from] MeshError),
-    #[error("could not prepare the machine")]
-    Node(#[from] NodeError),
+    Mesh(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("could not start {name}")]
     Start { name: String, source: io::Error },
     #[error("{what} within {} s\n{}", limit.as_secs(), log.join("\n"))]
@@ -56,14 +51,19 @@ pub enum LabError {
 }
 
 impl LabError {
+    /// For `map_err`, with an error of the mesh.
+    pub fn mesh(source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Mesh(Box::new(source))
+    }
+
     /// For `map_err`; `what` could not be prepared.
-    pub(crate) fn setup(what: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub fn setup(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Setup { what, source }
     }
 }
 
 /// Runs a command and prints its error.
-pub(crate) fn block_on(command: impl Future<Output = Result<Exit, LabError>>) -> Exit {
+pub fn block_on(command: impl Future<Output = Result<Exit, LabError>>) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
         runtime.map_err(LabError::setup("the async runtime")).and_then(|runtime| runtime.block_on(command));
@@ -72,7 +72,7 @@ pub(crate) fn block_on(command: impl Future<Output = Result<Exit, LabError>>) ->
 
 /// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it
 /// started in any case.
-pub(crate) async fn until_interrupted<T>(
+pub async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, LabError>>,
 ) -> Result<Option<T>, LabError> {
     let interrupted = interrupted().map_err(LabError::setup("the signal handlers"))?;
@@ -87,7 +87,7 @@ pub(crate) async fn until_interrupted<T>(
 
 /// The directory for keys, configuration and logs: the one to keep, or a temporary one that is deleted when
 /// the second value is dropped.
-pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), LabError> {
+pub fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), LabError> {
     if let Some(keep) = keep {
         let created = std::fs::create_dir_all(keep).and_then(|()| std::path::absolute(keep));
         return Ok((created.map_err(LabError::setup("the directory for --keep"))?, None));
@@ -239,7 +239,7 @@ impl Samples {
 }
 
 /// Sends a request to a local port. Returns the body of a response with status 200.
-pub(crate) async fn http_get(port: u16, path: &str) -> io::Result<String> {
+pub async fn http_get(port: u16, path: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
     let mut response = String::new();

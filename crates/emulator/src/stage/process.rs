@@ -22,15 +22,15 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 
 /// A running child process. It is killed on drop.
 #[derive(Debug)]
-pub(crate) struct ChildProcess {
-    pub(crate) name: String,
+pub struct ChildProcess {
+    pub name: String,
     child: Child,
     log: PathBuf,
 }
 
 impl ChildProcess {
     /// Starts `command`. Its stderr goes to a log in `dir`, and so does its stdout unless `piped`.
-    pub(crate) fn start(name: &str, mut command: Command, dir: &Path, piped: bool) -> Result<Self, LabError> {
+    pub fn start(name: &str, mut command: Command, dir: &Path, piped: bool) -> Result<Self, LabError> {
         let log = dir.join(format!("{name}.log"));
         let failed = |source| LabError::Start { name: name.to_owned(), source };
         let file = File::create(&log).map_err(failed)?;
@@ -47,12 +47,12 @@ impl ChildProcess {
     }
 
     /// Its stdout, if it was started with `piped`. Only available once.
-    pub(crate) fn stdout(&mut self) -> Option<ChildStdout> {
+    pub fn stdout(&mut self) -> Option<ChildStdout> {
         self.child.stdout.take()
     }
 
     /// Completes when it ends. The error says how, with the last lines of its log.
-    pub(crate) async fn exited(&mut self) -> LabError {
+    pub async fn exited(&mut self) -> LabError {
         let how = match self.child.wait().await {
             Ok(status) => format!("{} ended with {status}", self.name),
             Err(error) => format!("could not wait for {}: {error}", self.name),
@@ -61,7 +61,7 @@ impl ChildProcess {
     }
 
     /// Waits until it is ready. If it isn't in time, the error says `what` did not happen.
-    pub(crate) async fn wait_until(
+    pub async fn wait_until(
         &mut self,
         what: &'static str,
         is_ready: impl AsyncFn() -> bool,
@@ -80,11 +80,11 @@ impl ChildProcess {
     }
 
     /// The error if something did not happen within `limit`.
-    pub(crate) fn too_late(&self, what: &'static str, limit: Duration) -> LabError {
+    pub fn too_late(&self, what: &'static str, limit: Duration) -> LabError {
         LabError::TooLate { what, limit, log: self.tail(20) }
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         let Some(pid) = pid else { return };
         // Fails if it has just ended by itself.
@@ -92,24 +92,24 @@ impl ChildProcess {
     }
 
     /// Sends SIGTERM, and SIGKILL if it hasn't ended after `grace`.
-    pub(crate) async fn stop(&mut self, grace: Duration) {
+    pub async fn stop(&mut self, grace: Duration) {
         self.signal(Signal::TERM);
         if tokio::time::timeout(grace, self.child.wait()).await.is_err() {
             self.kill().await;
         }
     }
 
-    pub(crate) async fn kill(&mut self) {
+    pub async fn kill(&mut self) {
         let _ = self.child.kill().await;
     }
 
     /// Its resource usage so far; `None` after it has ended.
-    pub(crate) fn usage(&self) -> Option<Usage> {
+    pub fn usage(&self) -> Option<Usage> {
         Usage::of(self.child.id()?)
     }
 
     /// The share of its busiest thread in its CPU time so far.
-    pub(crate) fn busiest_thread_percent(&self) -> Option<f64> {
+    pub fn busiest_thread_percent(&self) -> Option<f64> {
         let pid = self.child.id()?;
         let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
         let stats = threads
@@ -119,7 +119,7 @@ impl ChildProcess {
     }
 
     /// The CPU time of all its descendants that still run, and of their children that have ended.
-    pub(crate) fn running_children_cpu(&self) -> Duration {
+    pub fn running_children_cpu(&self) -> Duration {
         let mut unvisited = self.child.id().map_or_default(children_of);
         let mut total = Duration::ZERO;
         while let Some(pid) = unvisited.pop() {
@@ -130,7 +130,7 @@ impl ChildProcess {
     }
 
     /// The last lines of its log.
-    pub(crate) fn tail(&self, lines: usize) -> Vec<String> {
+    pub fn tail(&self, lines: usize) -> Vec<String> {
         let read = || -> std::io::Result<String> {
             let mut file = File::open(&self.log)?;
             let length = file.metadata()?.len();
@@ -155,24 +155,24 @@ fn children_of(pid: u32) -> Vec<u32> {
 
 /// Resource usage of a process. Figures that aren't available are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// Its own CPU time, user and system.
-    pub(crate) cpu: Duration,
+    pub cpu: Duration,
     /// CPU time of its children that have ended and were waited for.
-    pub(crate) children_cpu: Duration,
+    pub children_cpu: Duration,
     /// Current number.
-    pub(crate) threads: u64,
+    pub threads: u64,
     /// Current memory.
-    pub(crate) rss_kib: Option<u64>,
+    pub rss_kib: Option<u64>,
     /// Peak memory.
-    pub(crate) peak_kib: Option<u64>,
+    pub peak_kib: Option<u64>,
     /// Current number of open descriptors.
-    pub(crate) descriptors: Option<u64>,
+    pub descriptors: Option<u64>,
 }
 
 impl Usage {
     /// The usage of a process; `None` if it doesn't exist.
-    pub(crate) fn of(pid: u32) -> Option<Self> {
+    pub fn of(pid: u32) -> Option<Self> {
         let stat = ProcessStat::read(pid)?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let mut usage = Self::read(&stat, &status);
@@ -202,7 +202,7 @@ impl Usage {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct NatsServerArg {
+pub struct NatsServerArg {
     /// The nats-server binary to start [default: the one on the PATH, or one fetched by tools/get-nats-server]
     #[arg(long, value_name = "FILE", env = "QM_NATS_SERVER")]
     nats_server: Option<PathBuf>,
@@ -211,7 +211,7 @@ pub(crate) struct NatsServerArg {
 impl NatsServerArg {
     /// The nats-server to use: the given one, the one in the PATH, or the one that the script of a source
     /// checkout downloads.
-    pub(crate) async fn find(&self) -> Result<PathBuf, LabError> {
+    pub async fn find(&self) -> Result<PathBuf, LabError> {
         if let Some(named) = &self.nats_server {
             return if named.exists() { Ok(named.to_owned()) } else { Err(LabError::NoBroker) };
         }
@@ -234,14 +234,14 @@ impl NatsServerArg {
 }
 
 /// Starts a broker and waits until it accepts connections on `port`.
-pub(crate) async fn start_broker(command: Command, dir: &Path, port: u16) -> Result<ChildProcess, LabError> {
+pub async fn start_broker(command: Command, dir: &Path, port: u16) -> Result<ChildProcess, LabError> {
     let mut broker = ChildProcess::start("broker", command, dir, false)?;
     let accepts = async || TcpStream::connect(("127.0.0.1", port)).await.is_ok();
     broker.wait_until("the broker did not start", accepts).await?;
     Ok(broker)
 }
 
-pub(crate) fn free_port() -> Result<u16, LabError> {
+pub fn free_port() -> Result<u16, LabError> {
     quartermaster_common::port::free_port().map_err(|source| LabError::Setup { what: "a free port", source })
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use rand::seq::IteratorRandom as _;
 
 use super::Month;

@@ -1,6 +1,6 @@
 //! After the rollback of a move between groups, a machine has the values and the secrets of one group.
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Team};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
+use quartermaster_lab::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
 use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::operator::{OwnBrokerSite, Site};
 use quartermaster_mesh_proto::accounts::Account;

@@ -7,7 +7,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh_proto::join::NamePattern;
 use quartermaster_mesh_proto::key::HEALTH_INBOX;
 use quartermaster_mesh_proto::rollout::HealthRequest;

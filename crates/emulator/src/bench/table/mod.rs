@@ -56,7 +56,7 @@ fn existing_program(path: &str) -> Result<PathBuf, String> {
 }
 
 /// Measures, and prints Markdown.
-pub(crate) fn run(args: &FiguresArgs) -> Exit {
+pub fn run(args: &FiguresArgs) -> Exit {
     match split_command("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
         Ok(against) => block_on(async {
             let [provisioner, lab] =

@@ -18,8 +18,8 @@ use quartermaster_mesh_render::archive::Templates;
 use tempfile::TempDir;
 
 use crate::mesh::{LocalMesh, Programs, write_vault_key};
-use crate::program;
-use crate::stage::{ChildProcess, LabError, free_port};
+use quartermaster_emulator::program;
+use quartermaster_emulator::stage::{ChildProcess, LabError, free_port};
 
 pub(super) const NODE: &str = "bench";
 
@@ -60,11 +60,11 @@ impl BenchMesh {
     pub(super) async fn start(size: BenchSize, nats: &Path) -> Result<Self, LabError> {
         let temporary = tempfile::tempdir().map_err(LabError::setup("a temporary directory"))?;
         let dir = temporary.path();
-        let keys = Site::create(&dir.join("mesh"))?;
+        let keys = Site::create(&dir.join("mesh")).map_err(LabError::mesh)?;
         for account in [client_account(), Account::Engine { node: NODE.to_owned() }] {
-            keys.add(&account)?;
+            keys.add(&account).map_err(LabError::mesh)?;
         }
-        keys.write_broker()?;
+        keys.write_broker().map_err(LabError::mesh)?;
         let monitor = free_port()?;
         let mut programs = Programs::default();
         let port = programs.start_broker(nats, dir, &format!("http: \"127.0.0.1:{monitor}\"\n")).await?;
@@ -73,9 +73,9 @@ impl BenchMesh {
         let controller = mesh.connect(&Account::Controller).await?;
         let configurer = mesh.connect(&Account::Config).await?;
         // Create the buckets with one replica, and then the registry with its default entries.
-        prepare(&controller, 1).await?;
-        let signer = keys.signer()?;
-        write_registry(&controller, &signer, None, true).await?;
+        prepare(&controller, 1).await.map_err(LabError::mesh)?;
+        let signer = keys.signer().map_err(LabError::mesh)?;
+        write_registry(&controller, &signer, None, true).await.map_err(LabError::mesh)?;
 
         write_vault_key(dir).map_err(LabError::setup("the vault's key"))?;
         programs.start_vault(&mesh).await?;
@@ -114,7 +114,7 @@ impl BenchMesh {
     /// Registers the machine's public key, so that the vault answers it, and stores a secret for each module.
     async fn fill_vault(&self) -> Result<(), LabError> {
         let (socket, modules) = (self.mesh.dir.join("vault").join("admin.sock"), self.size.modules);
-        let key = machine_key(&self.client_state())?.public().to_string();
+        let key = machine_key(&self.client_state()).map_err(LabError::mesh)?.public().to_string();
         let store = move || {
             let request = AdminRequest::Register { account: client_account().name(), key };
             if !matches!(AdminClient::connect(&socket)?.ask(&request)?, AdminReply::Registered(_)) {
@@ -144,14 +144,16 @@ impl BenchMesh {
             .into_iter()
             .map(|(name, text)| (name.to_owned(), Arc::from(text.into_bytes())))
             .collect();
-        let bytes = bundle(&templates)?;
+        let bytes = bundle(&templates).map_err(LabError::mesh)?;
         let archive = self.mesh.dir.join("templates.tar");
         fs::write(&archive, &bytes).map_err(LabError::setup("the templates"))?;
         let digest = Digest::of(&bytes);
         for number in 0..self.size.modules {
             let name = module(number);
             for key in ["first", "other"] {
-                set_config(&self.configurer, NODE, &name, key, &Json::string("0")).await?;
+                set_config(&self.configurer, NODE, &name, key, &Json::string("0"))
+                    .await
+                    .map_err(LabError::mesh)?;
             }
             let mut files = String::new();
             for file in 0..self.size.files {
@@ -168,7 +170,9 @@ impl BenchMesh {
                 r#"{{"node":"{NODE}","module":"{name}","provisioning":{{"templates":{{"reference":"file:{}","digest":"{digest}"}},"files":[{files}],"placement":{{"dir":{{"data":"/srv"}}}},"secrets":[{{"name":"pw"}}]}}}}"#,
                 archive.display()
             );
-            assign_unchecked(&self.controller, signer, NODE, &name, value.into_bytes()).await?;
+            assign_unchecked(&self.controller, signer, NODE, &name, value.into_bytes())
+                .await
+                .map_err(LabError::mesh)?;
         }
         Ok(())
     }

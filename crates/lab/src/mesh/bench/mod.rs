@@ -22,7 +22,9 @@ use quartermaster_mesh_proto::value::Json;
 use serde_json::json;
 
 use self::setup::{BenchMesh, BenchSize, NODE, module, secret};
-use crate::stage::{ChildProcess, LabError, NatsServerArg, block_on, http_get, until_interrupted};
+use quartermaster_emulator::stage::{
+    ChildProcess, LabError, NatsServerArg, block_on, http_get, until_interrupted,
+};
 
 /// Arguments of `quartermaster-lab bench-node`.
 #[derive(Debug, Clone, clap::Args)]
@@ -137,7 +139,9 @@ async fn change_all(
             let value = value.clone();
             move || wait_for_value(&path, &value, began)
         });
-        set_config(&bench.configurer, NODE, &module(number), "first", &Json::string(&value)).await?;
+        set_config(&bench.configurer, NODE, &module(number), "first", &Json::string(&value))
+            .await
+            .map_err(LabError::mesh)?;
         match file_change.await {
             Ok(Some(time)) => times.push(time),
             _ => return Err(client.too_late("a change was not written to disk", CHANGE_LIMIT)),
@@ -196,7 +200,7 @@ async fn broker_bytes(port: u16) -> Result<u64, LabError> {
 /// Replies of the vault per second. Each is written to the audit log on disk first.
 async fn measure_vault_rate(bench: &BenchMesh) -> Result<f64, LabError> {
     let connection = bench.connect_as_client().await?;
-    let client = VaultClient::new(connection, machine_key(&bench.client_state())?);
+    let client = VaultClient::new(connection, machine_key(&bench.client_state()).map_err(LabError::mesh)?);
     // The registry says where each kind of value comes from. Its default entry tells how to reach the vault.
     let vault = RegistryEntry::defaults(None).into_iter().find_map(|entry| match entry.source {
         ValueSource::Vault(source) => Some(source),

@@ -20,7 +20,7 @@ use super::system::WebAppUnit;
 use super::{DemoCheck, DemoFile, DemoResults};
 use crate::mesh::cli::MeshCli;
 use crate::mesh::fleet::{APP, write_app};
-use crate::stage::LabError;
+use quartermaster_emulator::stage::LabError;
 
 /// For steps that don't wait for the client's drift check, which runs once a minute.
 const STEP_TIMEOUT: Duration = Duration::from_secs(40);

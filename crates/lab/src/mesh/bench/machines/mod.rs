@@ -21,8 +21,8 @@ use self::phases::{Measurement, MeshPhase};
 use self::results::MeshRun;
 use self::site::{INVITATION, SiteSize};
 use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
-use crate::program;
-use crate::stage::{LabError, NatsServerArg, block_on, until_interrupted, work_dir};
+use quartermaster_emulator::program;
+use quartermaster_emulator::stage::{LabError, NatsServerArg, block_on, until_interrupted, work_dir};
 
 /// Arguments of `quartermaster-lab bench-mesh`.
 #[derive(Debug, Clone, clap::Args)]

@@ -7,7 +7,9 @@ use clap::error::{ContextKind, ErrorKind};
 use quartermaster_common::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse, skip_global_flags};
 use quartermaster_common::exit::Exit;
 
-use crate::{bench, demo, emulate, mesh};
+use quartermaster_emulator::{bench, demo, emulate};
+
+use crate::mesh;
 
 /// A command, its removed flag, and the fix.
 const REMOVED_FLAGS: [(&str, &str, &str); 6] = [

@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::report::{Action, FileReport, MissingReason, Outcom
 use tokio::time::Instant;
 
 use crate::mesh::cli::ProgressLog;
-use crate::stage::LabError;
+use quartermaster_emulator::stage::LabError;
 
 /// How often a condition is checked without a new report, because it may also depend on files.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

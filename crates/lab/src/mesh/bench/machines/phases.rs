@@ -19,7 +19,7 @@ use super::results::{MeshRun, cell};
 use super::site::{ExpectedFile, INVITATION, SiteSize};
 use crate::mesh::cli::ProgressLog;
 use crate::mesh::fleet::{EmulatedMachines, FleetMesh};
-use crate::stage::{ChildProcess, LabError, Usage};
+use quartermaster_emulator::stage::{ChildProcess, LabError, Usage};
 
 /// A process should need no more than about 10,000 open files.
 const MACHINES_PER_PROCESS: usize = 1_000;

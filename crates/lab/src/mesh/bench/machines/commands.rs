@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::phases::median;
 use crate::mesh::fleet::FleetMesh;
-use crate::stage::LabError;
+use quartermaster_emulator::stage::LabError;
 
 /// How often each is timed. The median counts.
 const REPEATS: usize = 3;

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use zeroize::Zeroizing;
 
 use crate::mesh::fleet::EmulatedMachines;
-use crate::stage::{ChildProcess, LabError};
+use quartermaster_emulator::stage::{ChildProcess, LabError};
 
 /// Runs `quartermaster-mesh` commands.
 pub(super) struct MeshCli {

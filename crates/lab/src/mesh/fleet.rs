@@ -24,9 +24,9 @@ use tokio::sync::{Semaphore, watch};
 
 use super::Programs;
 use super::cli::MeshCli;
-use crate::program;
-pub(crate) use crate::stage::LabError;
-use crate::stage::free_port;
+use quartermaster_emulator::program;
+pub(crate) use quartermaster_emulator::stage::LabError;
+use quartermaster_emulator::stage::free_port;
 
 /// Number of threads for the machines.
 const THREADS: usize = 4;
@@ -61,7 +61,7 @@ pub struct EmulatedMachines {
 impl EmulatedMachines {
     /// Starts machines in `dir/NAME`. Those that are new join with the invitation.
     pub fn start(dir: &Path, token: &str, names: &[String]) -> Result<Self, LabError> {
-        let settings = JoinSettings::from_invitation(token)?;
+        let settings = JoinSettings::from_invitation(token).map_err(LabError::mesh)?;
         Self::spawn(dir, &settings, names).map_err(LabError::setup("the machines"))
     }
 
@@ -257,7 +257,7 @@ impl FleetMesh {
     pub(crate) async fn broker_pages(&self, path: &str) -> Vec<Value> {
         let mut pages = Vec::new();
         for (_, monitor) in &self.brokers {
-            let text = crate::stage::http_get(*monitor, path).await.unwrap_or_default();
+            let text = quartermaster_emulator::stage::http_get(*monitor, path).await.unwrap_or_default();
             pages.push(serde_json::from_str(&text).unwrap_or_default());
         }
         pages
@@ -266,8 +266,10 @@ impl FleetMesh {
     /// A monitoring page of the first broker; `null` if it isn't available.
     pub async fn broker_page(&self, path: &str) -> Value {
         let monitor = self.brokers.first().map_or(0, |(_, monitor)| *monitor);
-        serde_json::from_str(&crate::stage::http_get(monitor, path).await.unwrap_or_default())
-            .unwrap_or_default()
+        serde_json::from_str(
+            &quartermaster_emulator::stage::http_get(monitor, path).await.unwrap_or_default(),
+        )
+        .unwrap_or_default()
     }
 }
 

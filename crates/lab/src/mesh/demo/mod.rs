@@ -29,8 +29,10 @@ use self::steps::Demo;
 use self::system::{LocalSystem, ServiceManager, WebAppUnit};
 use super::cli::{MeshCli, ProgressLog};
 use crate::mesh::{LocalMesh, Programs};
-use crate::program;
-use crate::stage::{ChildProcess, LabError, NatsServerArg, block_on, free_port, until_interrupted, work_dir};
+use quartermaster_emulator::program;
+use quartermaster_emulator::stage::{
+    ChildProcess, LabError, NatsServerArg, block_on, free_port, until_interrupted, work_dir,
+};
 
 /// Per program.
 const LOG_LINES_ON_FAILURE: usize = 5;

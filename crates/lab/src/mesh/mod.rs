@@ -23,7 +23,7 @@ use quartermaster_mesh_proto::accounts::Account;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::stage::{ChildProcess, LabError, Usage, free_port, start_broker};
+use quartermaster_emulator::stage::{ChildProcess, LabError, Usage, free_port, start_broker};
 
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -44,14 +44,14 @@ struct LocalMesh {
 impl LocalMesh {
     /// Opens the operator's directory in `dir`, for a broker on this port.
     fn open(program: PathBuf, dir: &Path, port: u16) -> Result<Self, LabError> {
-        let site = Site::open(&dir.join("mesh"))?;
-        let pin = site.signer()?.public().to_string();
+        let site = Site::open(&dir.join("mesh")).map_err(LabError::mesh)?;
+        let pin = site.signer().map_err(LabError::mesh)?.public().to_string();
         Ok(Self { program, dir: dir.to_owned(), site, servers: format!("127.0.0.1:{port}"), pin })
     }
 
     async fn connect(&self, account: &Account) -> Result<BrokerConnection, LabError> {
-        let settings = self.site.connection_settings(account, &self.servers)?;
-        Ok(BrokerConnection::connect(settings).await.map_err(NodeError::from)?)
+        let settings = self.site.connection_settings(account, &self.servers).map_err(LabError::mesh)?;
+        BrokerConnection::connect(settings).await.map_err(NodeError::from).map_err(LabError::mesh)
     }
 
     /// The command that starts the client of a machine.

@@ -1,7 +1,0 @@
-//! The entry point of the binary `quartermaster-lab`. Its commands are in `quartermaster_emulator::command`.
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    quartermaster_common::cli::start::<quartermaster_emulator::command::Command>()
-}
