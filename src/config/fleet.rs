@@ -24,23 +24,21 @@ section! {
     /// The fleet connection, to the account that provisioned servers connect to.
     #[derive(Debug)]
     pub struct FleetConfig {
-        /// File with the client token for the fleet connection, which needs the permissions `fleet_management` and
-        /// `events_viewer`. It is required in issuer networks. Other networks use the certificate in choria.cfg
-        /// instead.
+        /// Client token file, with the permissions `fleet_management` and `events_viewer`. Issuer networks require it,
+        /// and others use the certificate in choria.cfg.
         token_file: Option<PathBuf> = None, example "/etc/quartermaster/fleet.jwt";
         /// Seed file that belongs to `fleet.token_file`.
         seed_file: Option<PathBuf> = None, example "/etc/quartermaster/fleet.seed";
-        /// The collectives in which Quartermaster looks for servers in service. Every server must be in at least one of
-        /// them. Default: `choria` in issuer networks, otherwise `mcollective`.
+        /// Every server must be in at least one of these collectives. Default: `choria` in issuer networks, otherwise
+        /// `mcollective`.
         collectives: Vec<String> = Vec::new(), example "[choria]";
         /// Comma-separated brokers that servers in service connect to. Default: the brokers in choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
-        /// The caller IDs of all instances, if they use different client identities. The action policy that the rules
-        /// generate allows each of these callers to reprovision servers. Default: only this instance's caller ID. See
-        /// docs/clusters.md#client-identities.
+        /// The caller IDs of all instances, which the generated action policy allows to reprovision servers. Default:
+        /// only this instance's. See docs/clusters.md#client-identities.
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
-        /// Additional broker networks that the rules or the helper assign servers to. You choose a name for each
-        /// network. The network that the other `fleet` keys describe is named `default`. See docs/networks.md.
+        /// Additional broker networks, by name. The other `fleet` keys describe the network `default`. See
+        /// docs/networks.md.
         networks: BTreeMap<String, NetworkConfig> = BTreeMap::new(), example "{east: {server: 'nats://east.example.net:4222'}}";
     }
 }

@@ -19,24 +19,21 @@ section! {
     /// One broker network besides that of the section `fleet`.
     #[derive(Debug)]
     pub struct NetworkConfig {
-        /// Comma-separated brokers of this network. List every address that appears in the configurations of its
-        /// servers. Required.
+        /// Comma-separated brokers, with every address that this network's servers are configured with. Required.
         server: Option<Brokers> = None, example "nats://east.example.net:4222";
-        /// Whether Quartermaster connects to this network. With `false`, its servers are neither confirmed nor renewed.
+        /// Connect to this network. Otherwise, its servers are neither confirmed nor renewed.
         monitored: bool = true;
-        /// The collectives in which Quartermaster looks for this network's servers. Every server must be in at least
-        /// one of them. Default: `fleet.collectives`.
+        /// This network's collectives. Default: `fleet.collectives`.
         collectives: Vec<String> = Vec::new(), example "[east]";
-        /// File with the client token for this network. It is only used in issuer networks. Default:
-        /// `fleet.token_file`.
+        /// Client token file, in issuer networks. Default: `fleet.token_file`.
         token_file: Option<PathBuf> = None, example "/etc/quartermaster/east.jwt";
-        /// Seed file that belongs to this network's `token_file`. Default: `fleet.seed_file`.
+        /// Seed file for `token_file`. Default: `fleet.seed_file`.
         seed_file: Option<PathBuf> = None, example "/etc/quartermaster/east.seed";
-        /// Client certificate file for this network. Default: the certificate in choria.cfg.
+        /// Client certificate file. Default: from choria.cfg.
         certificate: Option<PathBuf> = None, example "/etc/quartermaster/east.pem";
-        /// Private key file for this network's `certificate`. Default: the key in choria.cfg.
+        /// Private key file for `certificate`. Default: from choria.cfg.
         key: Option<PathBuf> = None, example "/etc/quartermaster/east.key";
-        /// CA file that verifies this network's brokers. Default: the CA in choria.cfg.
+        /// CA file that verifies the brokers. Default: from choria.cfg.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/east-ca.pem";
     }
 }

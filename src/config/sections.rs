@@ -20,24 +20,19 @@ section! {
     /// How several instances cooperate.
     #[derive(Debug)]
     pub struct ClusterConfig {
-        /// How instances work together. With `off`, they don't coordinate. With `election` (the same as
-        /// `leader_election: true`), one leader works and the others stand by. With `shared`, all instances work, and
-        /// each claims a server in a JetStream bucket before provisioning it. The other keys of this section apply to
-        /// `shared`.
+        /// With `off`, instances don't coordinate. `election` equals `leader_election: true`. With `shared`, all
+        /// instances work, and claim each server first. The other keys apply to `shared`.
         mode: ClusterMode = ClusterMode::Off, example "shared";
-        /// Name of the JetStream key-value bucket in which instances claim servers. All instances of a cluster must use
-        /// the same bucket. It is created if it doesn't exist.
+        /// The JetStream bucket for claims, the same on all instances. It is created if necessary.
         bucket: String = "QUARTERMASTER_CLAIMS".to_owned();
-        /// The broker connection that is used to access the bucket: the provisioning connection, or the one configured
-        /// in the `control` or `fleet` section.
+        /// The connection that reaches the bucket: `provisioning`, `control` or `fleet`.
         connection: ClaimsConnection = ClaimsConnection::Provisioning;
-        /// How long a claim lasts if its instance stops renewing it. Another instance can then take over the server.
+        /// How long a claim lasts if its instance stops renewing it.
         ttl: Duration = Duration::from_mins(1), in Duration::from_secs(5)..=Duration::from_hours(1);
-        /// Number of replicas of the bucket. 0 means three if the brokers are clustered, and otherwise one.
+        /// Replicas of the bucket. 0 means three with clustered brokers, and otherwise one.
         replicas: usize = 0, in 0..=5;
-        /// Add a token to each instance's reply subjects, so that instances with the same credentials don't receive
-        /// each other's replies. This also applies to `election`. Disable it if your brokers only let servers publish
-        /// to `COLLECTIVE.reply.*.*`.
+        /// Add a token to reply subjects, so that instances with the same credentials don't receive each other's
+        /// replies, also with `election`. Disable it if servers may only publish to `COLLECTIVE.reply.*.*`.
         own_replies: bool = true;
     }
 }
@@ -68,28 +63,26 @@ section! {
     pub struct ControlConfig {
         /// Accept control commands over NATS.
         enabled: bool = true;
-        /// Prefix of the NATS subjects on which control commands are sent.
+        /// Prefix of the commands' NATS subjects.
         subject_prefix: String = "quartermaster".to_owned();
-        /// Comma-separated brokers for the control service, if it uses a different broker or account than provisioning.
-        /// Default: the brokers in choria.cfg.
+        /// Comma-separated brokers for the control connection. Default: the brokers in choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
-        /// NATS credentials file for a separate control connection. If this section sets no broker, credentials or TLS
-        /// files, the control service uses the provisioning connection.
+        /// NATS credentials file.
         credentials: Option<PathBuf> = None, example "/etc/quartermaster/control.creds";
-        /// User name for the control connection, as an alternative to a credentials file.
+        /// User name, instead of a credentials file.
         user: Option<String> = None, example "provisioner-control";
         /// Password of `control.user`.
         password: Option<SecretString> = None, example "secret";
         /// File that contains `control.password`. The path is relative to this file.
         password_file: Option<PathBuf> = None, example "control.password";
-        /// CA file that verifies the broker of the control connection. Default: the system's trust store.
+        /// CA file that verifies the broker. Default: the system's trust store.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/control-ca.pem";
-        /// Client certificate file for the control connection.
+        /// Client certificate file.
         certificate: Option<PathBuf> = None, example "/etc/quartermaster/control.pem";
         /// Private key file for `control.certificate`.
         key: Option<PathBuf> = None, example "/etc/quartermaster/control.key";
-        /// File with the key that an admin or reader uses for their commands. Set it only in that operator's
-        /// control.yaml. The path is relative to that file.
+        /// File with an admin's or reader's key, only for that operator's control.yaml. The path is relative to this
+        /// file.
         operator_key: Option<PathBuf> = None, example "control.key";
     }
 }
@@ -170,7 +163,7 @@ section! {
     /// The certificate of the web listener, reloaded when its files change.
     #[derive(Debug)]
     pub struct ListenTls {
-        /// File with the web listener's certificate, followed by any intermediate certificates.
+        /// Certificate file, including any intermediate certificates.
         certificate: PathBuf = PathBuf::new(), example "/etc/quartermaster/web.pem";
         /// Private key file for `listen_tls.certificate`.
         key: PathBuf = PathBuf::new(), example "/etc/quartermaster/web.key";
@@ -181,17 +174,14 @@ section! {
     /// Access to the web listener.
     #[derive(Debug)]
     pub struct WebConfig {
-        /// File with the admin token, which authorizes changes such as pause and retry. If it is not set, the web UI
-        /// and the HTTP API are read-only.
+        /// File with the token that authorizes reading and changes. Without it, access is read-only.
         admin_token_file: Option<PathBuf> = None, example "/etc/quartermaster/admin.token";
-        /// File with the token for read access. The admin token also grants read access. Without a token, the listener
-        /// serves only the metrics, the health checks and the manual.
+        /// File with the token for reading. Without a token, only the metrics, the health checks and the manual are
+        /// served.
         read_token_file: Option<PathBuf> = None, example "/etc/quartermaster/read.token";
-        /// Let anyone who can reach the listener read without a token. That includes the names and facts of servers,
-        /// and the output of helpers.
+        /// Let anyone read without a token, including the facts of servers and the output of helpers.
         anonymous_read: bool = false;
-        /// Additional host names under which the web UI may be opened. IP addresses, localhost and the instance's
-        /// identity are always accepted.
+        /// Host names of the web UI, besides IP addresses, localhost and the instance's identity.
         names: Vec<String> = Vec::new(), example "[quartermaster.example.net]";
     }
 }

@@ -1,35 +1,47 @@
-//! Every fault of emulated servers.
+//! Every fault of emulated servers, at the end of docs/benchmarks.md.
 
 use std::fmt::Write as _;
+use std::fs;
 
 use clap::ValueEnum as _;
 use quartermaster_emulator::emulate::{FAULTS, Malformation};
+use quartermaster_test_support::repository;
 
-use super::check_page;
+use super::check_file;
 
-const INTRODUCTION: &str = "# Faults of emulated servers
+const PAGE: &str = "docs/benchmarks.md";
+const HEADING: &str = "\n## Faults\n";
+/// Everything before this table is written by hand.
+const TABLE: &str = "\n| Fault | The server |\n|---|---|\n";
+const MALFORMED: &str = "
+Use the name of a malformed reply as a fault, or as the argument of `malformed`.
 
-Every kind of fault for `--fault KIND[:ARGUMENT][/ACTION]=WHO` of `quartermaster-lab` [emulate](../emulator.md#faults), demo and bench.
-
-| kind | argument | the server | per action |
-|---|---|---|---|
+| Action | Malformed replies |
+|---|---|
 ";
 
 #[test]
 fn faults() {
-    let mut page = INTRODUCTION.to_owned();
+    let old = fs::read_to_string(repository().join(PAGE)).unwrap();
+    let (before, section) = old.split_once(HEADING).unwrap();
+    let introduction = section.split(TABLE).next().unwrap();
+    let mut page = format!("{before}{HEADING}{introduction}").trim_end().to_owned() + "\n" + TABLE;
+
     for kind in FAULTS {
-        let per_action = if kind.per_action { "yes" } else { "" };
-        writeln!(page, "| `{}` | {} | {} | {per_action} |", kind.name, kind.expects(), kind.description)
-            .unwrap();
+        // The noun of a text such as "a duration such as 25s".
+        let argument = kind.expects().split(' ').nth(1).map(|noun| format!("[:{}]", noun.to_uppercase()));
+        let argument = argument.unwrap_or_default();
+        let action = if kind.per_action { "[/ACTION]" } else { "" };
+        writeln!(page, "| `{}{argument}{action}` | {} |", kind.name, kind.description).unwrap();
     }
-    page.push_str(
-        "\n## Malformed replies\n\nUse the name as kind, or as argument of `malformed`.\n\n| name | in replies to | the reply |\n|---|---|---|\n",
-    );
-    for kind in Malformation::value_variants() {
-        let value = kind.to_possible_value().unwrap();
-        let description = value.get_help().unwrap();
-        writeln!(page, "| `{}` | {} | {description} |", kind.name(), kind.action().unwrap_or("all")).unwrap();
+
+    page.push_str(MALFORMED);
+    for kinds in Malformation::value_variants().chunk_by(|a, b| a.action() == b.action()) {
+        let described = kinds.iter().map(|kind| {
+            format!("`{}`: {}.", kind.name(), kind.to_possible_value().unwrap().get_help().unwrap())
+        });
+        let action = kinds[0].action().map_or_else(|| "any".to_owned(), |name| format!("`{name}`"));
+        writeln!(page, "| {action} | {} |", Vec::from_iter(described).join(" ")).unwrap();
     }
-    check_page("faults", &page);
+    check_file(PAGE, &page);
 }

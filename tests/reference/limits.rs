@@ -15,12 +15,10 @@ use super::check_page;
 const MARKER: &str = "// limit: ";
 const INTRODUCTION: &str = "# Limits
 
-Quartermaster limits the size of every input, and the limits are well above normal use. A file, message or request \
-that exceeds a limit is rejected with an error that names the limit. Other servers and requests are not affected. \
-Only the state that Quartermaster writes for itself has no limit. These details are not in the table:
+An input that exceeds a limit is rejected with an error that names the limit. Other servers and requests are not \
+affected. Only the state that Quartermaster writes for itself has no limit.
 
-- When the limit on HTTP requests is reached, a new request replaces the oldest one. When the limit on sessions is \
-reached, a new session replaces the least recently used one.
+- At their limits, a new HTTP request replaces the oldest one, and a new session the least recently used one.
 - An oversized host key attestation is treated as malformed, and an oversized invitation is ignored.
 - The limits on numbers apply to a server's facts, messages from providers, `--server`, `--helper` and \
 `--config @FILE`.

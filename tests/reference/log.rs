@@ -9,11 +9,9 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Log lines
 
-This page lists the events that the provisioner [logs](../troubleshooting.md#the-log), by level. Words in capitals \
-stand for values. Control characters in values are escaped, and values are truncated at 8 KiB. \
-The log also has lines about the start and stop of the process, and about each change that an operator \
-makes.\n\nThe wording of these lines is stable, so that you can match on it. In them, *calling a server back* means \
-reprovisioning it, and a *cycle* is one provisioning attempt.
+These are the provisioner's [log](../troubleshooting.md#the-log) events. Their wording is stable. Capitals stand \
+for values, which are escaped and truncated at 8 KiB. *Calling back* means reprovisioning, and a *cycle* is a \
+provisioning attempt.
 ";
 
 #[test]

@@ -18,45 +18,40 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Metrics
 
-This page describes every Prometheus metric that the provisioner and the mesh export, with its type and labels. \
-[Monitor and control provisioning](../control.md#metrics-and-alerts) explains how to scrape the metrics and set up alerts.
-
-Counters start at 0 when the process starts. No label contains the name of a server, so the number of series \
-doesn't grow with the fleet.
+The provisioner and the mesh export these [Prometheus metrics](../control.md#metrics-and-alerts). Counters start \
+at 0 with the process. No label contains a server's name, so the number of series doesn't grow with the fleet.
 ";
 
 /// The headings: title, beginnings of names and an introduction. A name belongs to the longest beginning.
-const GROUPS: [(&str, &[&str], &str); 9] = [
+const GROUPS: [(&str, &[&str], &str); 5] = [
     (
         "Provisioner",
-        &["quartermaster_"],
-        "All of these metrics except `quartermaster_build_info` have the label `site`. In metric names, a *cycle* \
-         is one provisioning attempt, and a *host* is a server. See also [why provisioning attempts \
-         end](control.md#why-attempts-end) \
-         and [the states of a server](../troubleshooting.md#the-states-of-a-server).",
+        &["quartermaster_", "process_"],
+        "All of the provisioner's metrics have the label `site`, except `quartermaster_build_info`, `process_*` and \
+         `choria_election_*`. See also [why attempts end](control.md#why-attempts-end) and \
+         [the states of a server](../troubleshooting.md#the-states-of-a-server).",
     ),
     (
         "Provisioner: compatible with Choria Provisioner",
         &["choria_provisioner_"],
-        "These metrics have the same names, labels and types as in Choria Provisioner. All have the label `site`.",
+        "These have the same names, labels and types as in Choria Provisioner.",
     ),
     (
         "Provisioner: leader election",
         &["choria_election_", "quartermaster_election_"],
-        "These metrics are only exported by instances that use `leader_election`.",
+        "These require `leader_election`.",
     ),
     (
         "Provisioner: providers",
         &["quartermaster_provider_"],
-        "These metrics are exported for each configured [provider](../providers/writing.md). A helper that runs as \
-         a provider has the label \
-         `provider=\"helper\"`. All have the label `site`.",
+        "A helper that runs as a provider has `provider=\"helper\"`.",
     ),
-    ("Provisioner: process", &["process_"], "Resource usage of the provisioner's own process."),
-    ("Mesh: all machines", &["quartermaster_mesh_"], "Exported by `quartermaster-mesh serve --metrics`."),
-    ("Mesh: client", &["quartermaster_node_"], "Exported by `quartermaster-mesh node --metrics`."),
-    ("Mesh: engine", &["quartermaster_engine_"], "Exported by `quartermaster-mesh engine --metrics`."),
-    ("Mesh: vault", &["quartermaster_vault_"], "Exported by `quartermaster-mesh vault --metrics`."),
+    (
+        "Mesh",
+        &["quartermaster_mesh_", "quartermaster_node_", "quartermaster_engine_", "quartermaster_vault_"],
+        "With `--metrics`, `serve` exports `quartermaster_mesh_*`, and `node`, `engine` and `vault` export the \
+         metrics named after them.",
+    ),
 ];
 
 /// The heading that a metric belongs to.
@@ -104,24 +99,23 @@ fn metrics() {
             let (_, [name, value]) = found.extract();
             labels.entry(name).or_default().insert(value);
         }
+        // Every histogram has `le`.
+        labels.retain(|name, _| !["site", "le"].contains(name));
+        let names = Vec::from_iter(labels.keys().copied()).join(",");
+        let names = if names.is_empty() { names } else { format!("{{{names}}}") };
         let page = &mut groups[group(name)];
-        write!(page, "\n### `{name}`\n\n{help}.\n\nType: {kind}.").unwrap();
-        // Every one has `site`, and every histogram `le`.
-        for (name, values) in labels.iter().filter(|(name, _)| !["site", "le"].contains(name)) {
-            write!(page, " Label `{name}`").unwrap();
-            // Other values depend on the site.
-            if values.len() > 1 {
-                let values: Vec<String> = values.iter().map(|value| format!("`{value}`")).collect();
-                write!(page, ": {}", values.join(", ")).unwrap();
-            }
-            page.push('.');
+        write!(page, "| `{name}{names}` ({kind}) | {help}.").unwrap();
+        // Other values depend on the site.
+        for (name, values) in labels.iter().filter(|(_, values)| values.len() > 1) {
+            let values: Vec<String> = values.iter().map(|value| format!("`{value}`")).collect();
+            write!(page, " `{name}`: {}.", values.join(", ")).unwrap();
         }
-        page.push('\n');
+        page.push_str(" |\n");
     }
     let mut page = INTRODUCTION.to_owned();
     for ((title, _, text), metrics) in GROUPS.iter().zip(groups) {
         assert!(!metrics.is_empty(), "{title}");
-        write!(page, "\n## {title}\n\n{text}\n{metrics}").unwrap();
+        write!(page, "\n## {title}\n\n{text}\n\n| Metric | Description |\n|---|---|\n{metrics}").unwrap();
     }
     check_page("metrics", &page);
 }

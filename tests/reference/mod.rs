@@ -1,5 +1,7 @@
-//! The pages of docs/reference, the reasons and the alerts are generated from the code that they describe. `UPDATE_DOCS=1 cargo test --test main reference::`
-//! writes them; without it, the tests fail if a page is out of date.
+//! The pages of docs/reference, the reasons, the alerts and the emulator's faults are generated from the code that
+//! they describe. `UPDATE_DOCS=1 cargo test --test main reference::` writes them; without it, the tests fail if a
+//! page is out of date.
+mod commands;
 mod configuration;
 mod faults;
 mod limits;

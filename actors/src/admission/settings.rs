@@ -23,20 +23,18 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct AdmissionSettings {
-        /// Which machines may enroll under a new name. `invited` requires an invitation (a join token), and `anyone`
-        /// does not. A machine that is not admitted stays `pending` until you run `quartermaster accept`.
+        /// Which machines may enroll under a new name: `invited` ones (with a join token), or `anyone`. Others stay
+        /// `pending` until you run `quartermaster accept`.
         new: NewNames = NewNames::Invited, example "invited";
-        /// Whether a machine needs host key attestation to enroll under a new name. With `optional` and `new: anyone`,
-        /// a machine without attestation is admitted too, but its name is not bound to a host key.
+        /// Whether a new name needs host key attestation. With `optional` and `new: anyone`, a machine without it is
+        /// admitted, but its name is not bound.
         machine_keys: AttestationRequirement = AttestationRequirement::Required, example "required";
-        /// How long a provisioning attempt waits for the machine's host key attestation.
+        /// How long an attempt waits for the host key attestation.
         attestation_within as "evidence_within": Duration = ATTESTATION_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
-        /// Maximum number of machines with new names that are listed as `pending`. Additional machines are refused
-        /// without being listed.
+        /// Maximum number of `pending` machines with new names. Others are refused without being listed.
         max_pending: usize = 1000, in 1..=100_000, example "1000";
-        /// File with the secret that authenticates the admission records that instances share. The secret must have at
-        /// least 16 characters, and be the same on all instances. The path is relative to this file. Default:
-        /// `broker_provisioning_password`, if it is long enough.
+        /// File with the secret that authenticates shared admission records: at least 16 characters, the same on all
+        /// instances. The path is relative to this file. Default: `broker_provisioning_password`, if it is long enough.
         key_file: Option<PathBuf> = None, example "admission-secret";
     }
     and {

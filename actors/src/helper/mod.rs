@@ -41,13 +41,13 @@ const MAX_DRY_RUNS: usize = 8;
 section! {
     #[derive(Debug)]
     pub struct HelperSettings {
-        /// (+) Timeout of one helper run, or of one call if the helper is a provider.
+        /// (+) Timeout of one helper run or call.
         timeout as "helper_timeout": Duration = Duration::from_secs(10), in Duration::from_millis(1)..=Duration::from_hours(1);
-        /// (+) The environment variables that are passed to the helper. List names, prefixes such as `SITE_*`, or `*`
-        /// for all. Quartermaster's own credentials are never passed on. See docs/helpers.md#the-environment.
+        /// (+) The environment variables that the helper inherits: names, or prefixes such as `SITE_*`. Quartermaster's
+        /// own credentials are never passed on. See docs/helpers.md#the-environment.
         env as "helper_env": Vec<String> = vec!["*".to_owned()];
-        /// (+) Run the helper as another user, so that it can't read Quartermaster's keys. Write `USER` or
-        /// `USER:GROUP`. The service needs additional privileges to switch users. See docs/helpers.md#run-the-helper-as-another-user.
+        /// (+) Run the helper as `USER` or `USER:GROUP`, so that it can't read Quartermaster's keys. This needs
+        /// additional privileges. See docs/helpers.md#run-the-helper-as-another-user.
         user as "helper_user": Option<String> = None, example "quartermaster-helper";
     }
     and {

@@ -19,23 +19,21 @@ use crate::model::AttemptError;
 section! {
     #[derive(Debug)]
     pub struct AttemptSettings {
-        /// The provisioning token: the shared secret in each server's provisioning.jwt. Quartermaster sends it with its
-        /// requests, and servers refuse requests that have a different token.
+        /// The provisioning token: the shared secret in each server's provisioning.jwt. Servers refuse requests with a
+        /// different token.
         token: SecretString = SecretString::default();
-        /// (+) File that contains `token`, so that this file needs no secret. The path is relative to this file. See
-        /// docs/git.md#secrets.
+        /// (+) File that contains `token`. The path is relative to this file. See docs/git.md#secrets.
         token_file: Option<PathBuf> = None, example "provisioning.token";
-        /// (+) The previous provisioning token. During a token rotation, it is used for servers that don't have the new
-        /// `token` yet. See docs/rotation.md.
+        /// (+) The provisioning token for servers that don't have the new `token` yet. See docs/rotation.md.
         previous_token: SecretString = SecretString::default();
         /// (+) File that contains `previous_token`. The path is relative to this file.
         previous_token_file: Option<PathBuf> = None, example "previous.token";
-        /// (+) Refuse a server whose provisioning.jwt contains neither `token` nor `previous_token`, even if the server
-        /// accepts Quartermaster's requests. This has no effect without `features.jwt`.
+        /// (+) With `features.jwt`, refuse a server whose provisioning.jwt contains neither `token` nor
+        /// `previous_token`, even if it accepts requests.
         jwt_verify_token: bool = false;
         /// Optional parts of the provisioning process.
         features: FeatureKeys = FeatureKeys::default();
-        /// Base URL of the repository from which servers download Choria upgrades.
+        /// Base URL from which servers download Choria upgrades.
         upgrades_repository: String = String::new(), example "https://releases.example.net/choria";
         /// If an upgrade fails, log a warning and configure the server anyway.
         upgrades_optional: bool = false;
@@ -134,14 +132,13 @@ impl DerefMut for FeatureKeys {
 
 section! {
     FeatureKeys:
-    /// Fetch a certificate signing request from each server. Use this in x509 networks. It cannot be combined with
-    /// `ed25519`.
+    /// Fetch a certificate signing request from each server, in x509 networks. It cannot be combined with `ed25519`.
     pki;
     /// Fetch and verify each server's provisioning.jwt. Requires `jwt_verify_cert`.
     jwt;
-    /// Fetch an Ed25519 public key from each server, and issue a server JWT for it. Use this in issuer networks. It
-    /// enables `jwt`, and requires `jwt_signing_key`.
+    /// Fetch each server's Ed25519 public key and issue a server JWT, in issuer networks. It enables `jwt`, and
+    /// requires `jwt_signing_key`.
     ed25519;
-    /// Upgrade Choria on a server before configuring it, if the helper requests an upgrade.
+    /// Upgrade Choria before configuring a server, if the helper requests it.
     upgrades;
 }

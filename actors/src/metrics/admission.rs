@@ -9,16 +9,13 @@ use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 
 metric_group! {
     AdmissionMetrics {
-        /// Server names that were bound to a machine's SSH host key
+        /// Server names bound to an SSH host key
         bound: IntCounter = counter("quartermaster_names_bound_total"),
-        /// Servers that are pending admission after a reprovision request. They are out of service, and count toward
-        /// `renewal.max_failures`
+        /// Servers pending admission after a reprovision request. They count toward `renewal.max_failures`
         pending_after_reprovision: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
-        /// Machines that were refused without being listed as pending, because the limit `admission.max_pending` was
-        /// reached
+        /// Machines refused because of `admission.max_pending`
         unlisted: IntCounter = counter("quartermaster_pending_dropped_total"),
-        /// Host key bindings and invitations that were restored in the shared JetStream bucket, because they were
-        /// missing or failed authentication
+        /// Missing or forged admission records that were restored in the shared bucket
         restored: IntCounter = counter("quartermaster_admission_restored_total"),
     }
 }

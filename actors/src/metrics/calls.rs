@@ -43,13 +43,13 @@ pub(super) struct CallMetrics {
 
 impl CallMetrics {
     pub(super) fn new(factory: &MetricFactory<'_>) -> prometheus::Result<Self> {
-        let help = "Duration of each provisioning step, in seconds. Every retry is observed separately";
+        let help = "Duration of each try of a provisioning step";
         let seconds = factory.histogram_family("quartermaster_step_seconds", help, &["step"])?;
 
-        let help = "Failed RPC calls to servers. Every retry is counted separately";
+        let help = "Failed tries of RPC calls";
         let errors = factory.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
 
-        let help = "Duration of RPC calls to servers, in seconds. Every retry is observed separately";
+        let help = "Seconds per try of an RPC call";
         let time = factory.opts("choria_provisioner_rpc_time", help);
 
         let mut actions = Vec::new();
@@ -62,15 +62,15 @@ impl CallMetrics {
             });
         }
 
-        let help = "Duration of helper runs, in seconds, including runs that timed out";
+        let help = "Seconds per helper run, including timeouts";
         let helper = StepMetrics {
             time: TimeSummary::new(factory, &factory.opts("choria_provisioner_helper_time", help))?,
             seconds: seconds.get_metric_with_label_values(&["helper"])?,
             errors: factory.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
         };
 
-        let help = "Time that provisioning attempts waited for a free helper worker, in seconds. If it grows \
-            although the helper has not become slower, raise `workers`";
+        let help = "Time spent waiting for a free helper worker. If it grows although the helper has not \
+            become slower, raise `workers`";
         Ok(Self {
             actions,
             helper,

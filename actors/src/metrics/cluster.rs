@@ -21,16 +21,15 @@ const MAX_NAME_CHARS: usize = 255;
 metric_group! {
     /// All are 0 if the instance doesn't share its work with others.
     ClaimMetrics {
-        /// Servers that this instance has currently claimed for provisioning
+        /// Servers that this instance has claimed
         held: IntGauge = gauge("quartermaster_claims_held"),
-        /// Servers that this instance has discovered but leaves to another instance at first. If the value stays high,
-        /// the other instances are not keeping up
+        /// Discovered servers that are left to other instances at first. It stays high if they fall behind
         elsewhere: IntGauge = gauge("quartermaster_claims_elsewhere"),
-        /// Instances that share the work, including this one. 0 unless `cluster.mode` is `shared`
+        /// Instances in `shared` mode, including this one
         members: IntGauge = gauge("quartermaster_cluster_members"),
-        /// Times that this instance tried to claim a server that another instance had already claimed. This is harmless
+        /// Claims that another instance won
         contended: IntCounter = counter("quartermaster_claims_contended_total"),
-        /// Claims on a server that were lost before its provisioning attempt finished. This should stay at 0
+        /// Claims lost during a provisioning attempt. This should stay at 0
         lost: IntCounter = counter("quartermaster_claims_lost_total"),
     }
 }
@@ -54,20 +53,18 @@ impl ElectionMetrics {
             Opts::new(name, help).const_label("election", ELECTION).const_label("identity", identity)
         };
 
-        let help = "Election campaigns: a candidate's attempts to become the leader, and the leader's attempts to \
-            renew its lease. A steady increase is normal";
+        let help = "Attempts to become or remain the leader";
         let campaigns = IntCounterVec::new(opts("choria_election_campaigns", help), &["state"])?;
         for state in ["candidate", "leader"] {
             campaigns.get_metric_with_label_values(&[state])?;
         }
 
-        let help = "1 while this instance is the leader. The sum across a cluster should be 1";
+        let help = "1 while this instance is the leader. A cluster's sum should be 1";
         let leader = IntGauge::with_opts(opts("choria_election_leader", help))?;
         let interval =
             Gauge::with_opts(opts("choria_election_interval_seconds", "Seconds until the next campaign"))?;
 
-        let help = "Seconds for which the current leader has been the leader, as seen by this instance. If no \
-            leader is known, the `leader` label is empty and the value is 0";
+        let help = "Time since the leader was elected, or 0 if none is known";
         let leader_age = factory.opts("quartermaster_election_leader_age_seconds", help);
 
         Ok(Self {

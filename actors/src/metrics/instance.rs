@@ -40,48 +40,43 @@ const ACTORS: [&str; 20] = [
 
 metric_group! {
     InstanceMetrics {
-        /// Discovery runs that looked for servers in provisioning mode, including failed runs
+        /// Discovery runs, including failed ones
         discover_attempts: IntCounter = counter("choria_provisioner_discover_cycles"),
-        /// Discovery runs that failed
+        /// Failed discovery runs
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
-        /// Discovered servers that were dropped because a queue was full. The next discovery finds them again. The
-        /// labels `stage` and `lane` have the same value
+        /// Discovered servers that a full queue dropped. `stage` and `lane` are equal
         dropped_sightings: IntCounterVec = counters(
             "quartermaster_dropped_sightings_total",
             ["stage", "lane"],
             ["discovery", "events", "queue"].map(|stage| [stage; 2])
         ),
-        /// Lifecycle events that were rejected as invalid. Typical causes are unknown senders, faulty servers and clock
-        /// skew
+        /// Invalid lifecycle events, typically from unknown senders, faulty servers or clock skew
         rejected_events: IntCounter = counter("quartermaster_rejected_events_total"),
-        /// RPC replies that were rejected because their hash, sender, agent or format was wrong
+        /// RPC replies with a wrong hash, sender, agent or format
         rejected_replies: IntCounter = counter("quartermaster_rejected_replies_total"),
-        /// Requests that received two different valid replies. Either two machines have the same name, or a reply was
-        /// forged
+        /// Requests with two different valid replies, from clones or forgery
         reply_conflicts: IntCounter = counter("quartermaster_reply_conflicts_total"),
-        /// 1 while this instance is connected to a broker
+        /// 1 while connected to a broker
         link_connected: IntGauge = gauge("quartermaster_link_connected"),
-        /// Successful connections to a broker. A steady increase means that the connection keeps being closed
+        /// Successful connections to a broker. A steady increase means that the connection keeps closing
         link_connects: IntCounter = counter("quartermaster_link_connects_total"),
-        /// 1 while this instance is paused by an operator or is on standby
+        /// 1 while paused by an operator, or on standby
         paused: IntGauge = gauge("choria_provisioner_paused"),
-        /// 1 while this instance is draining: it finishes the provisioning attempts in progress, starts no new attempts
-        /// or renewals, and then exits
+        /// 1 while this instance is draining
         draining: IntGauge = gauge("quartermaster_draining"),
-        /// Internal components (actors) that exited and were restarted. Any cause other than `stopped` indicates a bug
+        /// Actors that exited and were restarted. Any cause but `stopped` is a bug
         actor_endings: IntCounterVec = counters(
             "quartermaster_actor_endings_total",
             ["actor", "cause"],
             ACTORS.into_iter().flat_map(|actor| ExitCause::ALL.map(|cause| [actor, cause.name()]))
         ),
-        /// 1 while the state is being saved to disk. 0 if `state_dir` is not set or the journal cannot be written
+        /// 1 while the state is being saved to disk
         journal_durable: IntGauge = gauge("quartermaster_journal_durable"),
-        /// Duration of writes to the journal (the state database in `state_dir`), in seconds. Slow writes delay
-        /// provisioning
+        /// Duration of journal writes
         journal_seconds: Histogram = histogram("quartermaster_journal_commit_seconds"),
-        /// Entries that were written to the journal on disk
+        /// Journal entries written to disk
         journal_writes: IntCounter = counter("quartermaster_journal_writes_total"),
-        /// Failed writes to the journal, and failed attempts to create a new journal file
+        /// Failures to write or create the journal
         journal_errors: IntCounter = counter("quartermaster_journal_errors_total"),
     }
 }

@@ -8,11 +8,9 @@ use crate::model::network::NetworkFigures;
 
 metric_group! {
     NetworkMetrics {
-        /// 1 while the fleet connection to this broker network is up, for all of its collectives. Only networks that
-        /// are monitored have a series, and none does without the section `fleet`
+        /// 1 while a monitored network's fleet connection is up for all collectives
         connected: IntGaugeVec = gauge_family("quartermaster_network_connected", &["network"]),
-        /// Servers in each broker network. `changing` means being provisioned or renewed, and `out_of_service` that the
-        /// server did not come back. Servers keep their state while their network is unreachable
+        /// Servers in each broker network. `changing` means being provisioned or renewed
         hosts: IntGaugeVec = gauge_family("quartermaster_network_hosts", &["network", "state"]),
     }
 }

@@ -9,10 +9,7 @@ use quartermaster_common::process_stat::ProcessStat;
 
 /// Registers the metrics of the process and the build.
 pub(super) fn register(registry: &Registry) -> prometheus::Result<()> {
-    let build = Opts::new(
-        "quartermaster_build_info",
-        "Always 1. The `version` label is the running version, which should be the same across a cluster",
-    );
+    let build = Opts::new("quartermaster_build_info", "Always 1, with the running version");
     let build = Gauge::with_opts(build.const_label("version", env!("CARGO_PKG_VERSION")))?;
     build.set(1.0);
 
@@ -30,20 +27,12 @@ struct ProcessCollector {
 type ProcessMetric = (&'static str, &'static str, fn() -> Option<f64>);
 
 const METRICS: [ProcessMetric; 7] = [
-    ("process_cpu_seconds_total", "Total user and system CPU time in seconds", cpu_seconds),
-    (
-        "process_resident_memory_bytes",
-        "Resident memory in bytes. It levels off once all servers are known",
-        || status_bytes("VmRSS:"),
-    ),
-    ("process_virtual_memory_bytes", "Virtual memory in bytes", || status_bytes("VmSize:")),
+    ("process_cpu_seconds_total", "User and system CPU time", cpu_seconds),
+    ("process_resident_memory_bytes", "Resident memory", || status_bytes("VmRSS:")),
+    ("process_virtual_memory_bytes", "Virtual memory", || status_bytes("VmSize:")),
     ("process_open_fds", "Open file descriptors", open_files),
-    ("process_max_fds", "Maximum number of open file descriptors", max_files),
-    (
-        "process_start_time_seconds",
-        "Start time of the process in Unix seconds. An unexpected change indicates a crash",
-        start_time,
-    ),
+    ("process_max_fds", "Limit of open file descriptors", max_files),
+    ("process_start_time_seconds", "Start time in Unix seconds", start_time),
     ("process_threads", "Number of OS threads", || status_field(&read("/proc/self/status")?, "Threads:")),
 ];
 

@@ -14,33 +14,32 @@ const PROVIDER_LABEL: &[&str] = &["provider"];
 metric_group! {
     /// The metric families. Those without series aren't exported.
     ProviderMetrics {
-        /// Completed provider calls. The `code` label is `ok`, an error code of the provider protocol, or `other` for a
-        /// provider-specific error code
+        /// Completed calls. `code` is `ok`, an error code of the protocol, or `other`
         calls: IntCounterVec =
             counter_family("quartermaster_provider_calls_total", &["provider", "method", "action", "code"]),
-        /// Duration of provider calls, in seconds, from sending the call to its completion
+        /// Duration of calls
         call_seconds: HistogramVec = histogram_family("quartermaster_provider_call_seconds", PROVIDER_LABEL),
-        /// Time that calls spent in the queue before they were sent to the provider, in seconds
+        /// Time that calls spent in the queue
         wait_seconds: HistogramVec = histogram_family("quartermaster_provider_wait_seconds", PROVIDER_LABEL),
-        /// Calls that the provider is currently processing
+        /// Calls in progress
         open: IntGaugeVec = gauge_family("quartermaster_provider_open_calls", PROVIDER_LABEL),
-        /// Calls that are waiting to be sent to the provider
+        /// Calls waiting to be sent
         queued: IntGaugeVec = gauge_family("quartermaster_provider_queued_calls", PROVIDER_LABEL),
-        /// Provider processes that are ready to accept calls
+        /// Processes ready for calls
         ready: IntGaugeVec = gauge_family("quartermaster_provider_ready_processes", PROVIDER_LABEL),
-        /// Provider processes that crashed, or were replaced because a call could not be canceled
+        /// Processes that crashed, or were replaced to cancel a call
         restarts: IntCounterVec =
             counter_family("quartermaster_provider_restarts_total", &["provider", "why"]),
-        /// Times that the provider was temporarily taken out of use, because it crashed too often or was unusable
+        /// Times that a crashing or unusable provider was disabled
         failures: IntCounterVec = counter_family("quartermaster_provider_failures_total", PROVIDER_LABEL),
-        /// Responses that arrived after Quartermaster had stopped waiting for the call
+        /// Responses that arrived too late
         late: IntCounterVec = counter_family("quartermaster_provider_late_answers_total", PROVIDER_LABEL),
-        /// Invalid lines on the provider's standard output, and responses that match no call
+        /// Invalid output lines, and responses that match no call
         bad_frames: IntCounterVec = counter_family("quartermaster_provider_bad_frames_total", PROVIDER_LABEL),
-        /// Bytes read from and written to the provider's processes
+        /// Bytes exchanged with the provider
         bytes: IntCounterVec =
             counter_family("quartermaster_provider_bytes_total", &["provider", "direction"]),
-        /// Lines on the provider's standard error that were not logged because there were too many
+        /// Excess lines of standard error that were not logged
         unlogged: IntCounterVec = counter_family("quartermaster_provider_stderr_dropped_total", PROVIDER_LABEL),
     }
 }
@@ -100,8 +99,7 @@ const STEP_RESULT_LABELS: [&str; 8] =
     ["done", "failed", "skipped", "undone", "undo_failed", "left", "unknown", "given_up"];
 
 pub(super) fn step_counters(factory: &MetricFactory<'_>) -> prometheus::Result<IntCounterVec> {
-    let help = "Provider steps and attempts to undo them, by result. Watch `left` (an undo failed and will be \
-        retried) and `unknown` (an operator must check the outcome)";
+    let help = "Provider steps and their undos. `left` will be retried, and `unknown` needs an operator";
     factory.counters("quartermaster_steps_total", help, ["result"], STEP_RESULT_LABELS.map(|result| [result]))
 }
 

@@ -13,48 +13,41 @@ use crate::model::{AttemptOutcome, Counts, HostState, PendingMachine};
 
 metric_group! {
     ServerMetrics {
-        /// Servers in provisioning mode that were found by discovery
+        /// Servers found by discovery
         discovered: IntCounter = counter("choria_provisioner_discovered"),
-        /// Servers in provisioning mode that were found through their startup event. If this stays at 0, startup events
-        /// are not arriving
+        /// Servers found through their startup event. It stays at 0 if events don't arrive
         event_discovered: IntCounter = counter("choria_provisioner_event_discovered"),
-        /// Provisioning attempts that failed or were deferred. Servers that another provisioner has locked are not
-        /// counted
+        /// Failed or deferred attempts, except on servers that another provisioner locked
         provision_errors: IntCounter = counter("choria_provisioner_provision_errors"),
-        /// Successful provisioning attempts: the server was configured and restarted, told to upgrade, or told to shut
-        /// down
+        /// Attempts that configured, upgraded or shut down a server
         provisioned: IntCounter = counter("choria_provisioner_provisioned"),
-        /// Servers that were shut down at the request of the helper or the rules
+        /// Servers that the helper or rules shut down
         shutdown_requests: IntCounter = counter("choria_provisioner_helper_shutdown_requests"),
-        /// Servers that are currently being provisioned. If the value stays at the limit `in_flight`, the servers or
-        /// the helper are slow
+        /// Servers being provisioned
         busy_workers: IntGauge = gauge("choria_provisioner_busy_workers"),
-        /// Servers that are waiting in the queue. If the value is high while few workers are busy, the helper is the
-        /// bottleneck or the instance is paused
+        /// Servers in the queue. If it is high while few workers are busy, the helper is slow or the instance is paused
         work_queue_entries: IntGauge = gauge("choria_provisioner_work_queue_entries"),
-        /// Servers that still have to be provisioned: queued, in progress or waiting for a retry. The value should
-        /// return to 0
+        /// Servers queued, in progress or waiting for a retry
         waiting_nodes: IntGauge = gauge("choria_provisioner_waiting_nodes"),
-        /// Known servers, by state. Servers that are `unconfirmed` or `failed` may need attention
+        /// Known servers
         by_state: IntGaugeVec = gauge_family("quartermaster_hosts", &["state"]),
-        /// Time that servers spent in the queue before their provisioning attempt started, in seconds
+        /// Time that servers spent in the queue
         queue_wait: Histogram = histogram("quartermaster_queue_wait_seconds"),
-        /// Duration of provisioning attempts that configured and restarted a server, in seconds
+        /// Duration of attempts that configured and restarted a server
         attempt_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
-        /// Finished provisioning attempts, by outcome or cause of failure. Look here first when provisioning fails
+        /// Finished provisioning attempts
         attempt_ends: IntCounterVec = counters(
             "quartermaster_cycle_ends_total",
             ["cause"],
             AttemptOutcome::labels().map(|label| [label])
         ),
-        /// Time from the start of a provisioning attempt until the server was seen in service, in seconds
+        /// Time from an attempt's start until its server was in service
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
-        /// Servers that were seen in service after their restart
+        /// Servers seen in service after their restart
         confirmed: IntCounter = counter("quartermaster_hosts_confirmed_total"),
-        /// Servers that were not seen in service in time after their restart
+        /// Servers not seen in time after their restart
         unconfirmed: IntCounter = counter("quartermaster_hosts_unconfirmed_total"),
-        /// Servers that were removed from the list because discovery no longer found them, for example because they
-        /// were switched off
+        /// Servers removed because discovery no longer found them
         aged_out: IntCounter = counter("quartermaster_hosts_aged_out_total"),
     }
 }

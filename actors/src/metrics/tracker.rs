@@ -14,53 +14,46 @@ use crate::model::{
 
 metric_group! {
     TrackerMetrics {
-        /// Servers that were configured or sent a reprovision request, and have not been seen in service since. They
-        /// count against the canary rollout's limit
+        /// Servers not seen in service since their configuration or reprovision request
         unconfirmed: IntGauge = gauge("quartermaster_hosts_unconfirmed"),
-        /// The canary rollout's current limit on the number of unconfirmed servers. 0 if the canary rollout is disabled
+        /// The canary rollout's current limit, or 0 if disabled
         limit: IntGauge = gauge("quartermaster_staging_limit"),
-        /// 1 while provisioning is paused, either by the canary rollout (`staging`) or by an operator (`operator`)
+        /// 1 while an operator or the canary rollout has paused provisioning
         paused: IntGaugeVec = gauge_family("quartermaster_provisioning_paused", &["cause"]),
-        /// Servers whose token or certificate expires within 1, 7 or 30 days
+        /// Servers whose credentials expire soon
         expiring: IntGaugeVec = gauge_family("quartermaster_credentials_expiring", &["within"]),
-        /// Servers whose credentials are overdue for renewal
+        /// Servers overdue for renewal
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
-        /// Servers that are out of service: their credentials have expired, or they did not come back after being
-        /// configured or sent a reprovision request
+        /// Servers that have expired credentials or did not come back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
-        /// Servers that were assigned to a broker network with `monitored: false`. They stay in the state `unconfirmed`
+        /// Servers in networks with `monitored: false`. They stay `unconfirmed`
         unmonitored: IntGauge = gauge("quartermaster_hosts_unmonitored"),
-        /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now
+        /// Servers with configuration drift
         outdated: IntGauge = gauge("quartermaster_hosts_outdated"),
-        /// Servers whose preflight check shows that reprovisioning would fail, by reason
+        /// Servers that fail their preflight check
         would_fail: IntGaugeVec = gauge_family("quartermaster_hosts_would_fail", &["reason"]),
-        /// Absent servers that can no longer connect, because their certificate has expired
+        /// Absent servers whose certificate has expired
         locked_out: IntGauge = gauge("quartermaster_hosts_locked_out"),
-        /// Seconds until the signing token (`signer`), the CA (`ca`) or one of Quartermaster's own credentials (labeled
-        /// with its configuration key) expires. +Inf if there is no expiry date
+        /// Time until the signing token, the CA or one of Quartermaster's credentials (labeled with its key) expires,
+        /// or +Inf
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
-        /// Running servers that are not renewed, because the expiry date of their credentials or of their
-        /// provisioning.jwt is unknown
+        /// Running servers that are not renewed, because the expiry date of their credentials or provisioning.jwt is
+        /// unknown
         expiry_unknown: IntGauge = gauge("quartermaster_credentials_unknown"),
-        /// 1 while renewal is backing off after a failure, or is stopped
+        /// 1 while renewal is backing off or stopped
         renewal_held: IntGauge = gauge("quartermaster_renewal_held"),
-        /// 1 while renewal is stopped, because the number of servers that failed after reprovisioning has reached
-        /// `renewal.max_failures`
+        /// 1 while `renewal.max_failures` stops renewal
         renewal_stopped: IntGauge = gauge("quartermaster_renewal_stopped"),
-        /// 1 while no server can be provisioned or confirmed, because of a problem with a broker connection, JetStream
-        /// or the signing token
+        /// 1 while a broker connection, JetStream or the signing token prevents provisioning or confirmation
         blocked: IntGauge = gauge("quartermaster_provisioning_blocked"),
-        /// Times that a second machine, running or in provisioning mode, was found with the name of a running server
+        /// Second machines found with a running server's name
         duplicates: IntCounter = counter("quartermaster_duplicates_total"),
-        /// Attempts to reprovision a running server, by result. `lost` means that the server did not come back into
-        /// service, and `retired` that the rules or the helper shut it down
+        /// Attempts to reprovision a server. `lost` servers did not come back, and `retired` ones were shut down
         renewals: IntCounterVec =
             counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
-        /// Locked-out servers that returned to provisioning mode, after a bad configuration (`configuration`) or with
-        /// expired credentials (`expired`)
+        /// Locked-out servers that returned to provisioning mode, after a bad configuration or with expired credentials
         rescues: IntCounterVec = counters("quartermaster_rescues_total", ["cause"], [["configuration"], ["expired"]]),
-        /// Servers with valid credentials that returned to provisioning mode without a reprovision request from
-        /// Quartermaster
+        /// Servers with valid credentials that returned to provisioning mode without a reprovision request
         unexpected_returns: IntCounter = counter("quartermaster_unexpected_returns_total"),
     }
 }

@@ -23,12 +23,11 @@ const SHORT: usize = 3;
 section! {
     #[derive(Debug)]
     pub struct RenewalWindow {
-        /// The days on which the maintenance window opens, such as `sat` or `mon-fri`. Default: every day.
+        /// The days on which the window opens. Default: every day.
         days: Vec<WindowDays> = Vec::new(), example "[mon-thu, sun]";
-        /// The times at which the window opens and closes. If the closing time is earlier than the opening time, the
-        /// window closes on the next day.
+        /// When the window opens and closes. It may span midnight.
         hours: WindowHours = WindowHours::default(), example "09:00-17:00";
-        /// The IANA time zone of `days` and `hours`, such as `Europe/Berlin`.
+        /// The IANA time zone of `days` and `hours`.
         time_zone: WindowZone = WindowZone::default(), example "Europe/Berlin";
     }
 }

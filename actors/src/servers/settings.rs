@@ -18,14 +18,12 @@ use crate::renewal::window::RenewalWindow;
 section! {
     #[derive(Debug, Copy)]
     pub struct CanarySettings {
-        /// Enable the canary rollout. It limits how many servers may be unconfirmed (configured, but not yet seen in
-        /// service) at the same time, and pauses provisioning if too many don't come into service.
+        /// Enable the canary rollout.
         enabled: bool = true;
-        /// How many servers may be unconfirmed at the same time after a quiet period, or after the rules, the helper or
-        /// the configuration change. The limit grows to four times the number of new servers that were confirmed within
-        /// the last `confirm_within`. This is also the limit for servers with brokers that no confirmed server uses.
+        /// The limit after a change or a quiet period, and for brokers that no confirmed server uses. It grows to four
+        /// times the number of new servers confirmed within the last `confirm_within`.
         initial_limit as "canary": usize = 5, in 1..=1_000_000;
-        /// The maximum to which the limit on unconfirmed servers can grow.
+        /// The maximum to which the limit can grow.
         max_unconfirmed: usize = 2000, in 1..=1_000_000;
         /// How long a server may take to come into service after its restart, or to enter provisioning mode after a
         /// reprovision request.
@@ -33,8 +31,8 @@ section! {
         /// Pause provisioning if more than this percentage of the last 200 servers, and at least two servers, did not
         /// come into service.
         pause_at: Percent = Percent(10);
-        /// Share the rollout limit, the pause and the expiry dates of credentials with other instances through
-        /// JetStream. This is always enabled in a cluster that has a `fleet` section.
+        /// Share the limit, the pause and the expiry dates of credentials through JetStream. A cluster with a `fleet`
+        /// section always does.
         shared: bool = false;
     }
     and {
@@ -69,32 +67,26 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct RenewalSettings {
-        /// Reprovision servers automatically before their credentials expire. Requires the `fleet` section and
-        /// `features.jwt`.
+        /// Reprovision servers before their credentials expire. Requires `fleet` and `features.jwt`.
         enabled: bool = false;
-        /// The part of a credential's lifetime in which it is renewed. Renewals are spread over this range, so that
-        /// servers that were provisioned together are not all renewed at once.
+        /// The part of a credential's lifetime over which renewals are spread.
         between: PercentRange = PercentRange([Percent(50), Percent(80)]);
-        /// Maximum number of servers that are reprovisioned per minute, including those requested with
-        /// `quartermaster reprovision`.
+        /// Maximum number of servers reprovisioned per minute, including by `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
         /// Stop renewal when this many servers have failed after reprovisioning. Servers in progress count too, so this
-        /// also limits how many are reprovisioned at the same time. Default: the value of `staging.canary`.
+        /// also limits concurrency. Default: `staging.canary`.
         max_failures: Option<usize> = None, example "10";
-        /// Enable renewal rollback. If no new configuration can be produced for a server that is being reprovisioned,
-        /// the server gets its previous configuration, with credentials that expire when the old ones would have.
-        /// Default: `true` with the `fleet` section.
+        /// Enable renewal rollback: if no new configuration can be produced, a server gets its previous one, with
+        /// credentials that keep their expiry date. Default: `true` with the `fleet` section.
         rollback as "put_back": bool = false;
-        /// Roll a server back if the helper, the rules or the steps have not finished this long after the server
-        /// entered provisioning mode. The minimum is 10s. Requires `put_back`. See
-        /// docs/reference/renewal.md#the-deadline.
+        /// Roll a server back if the helper, rules or steps have not finished this long (at least 10s) after it entered
+        /// provisioning mode. Requires `put_back`. See docs/reference/renewal.md#the-deadline.
         rollback_within as "put_back_within": Option<Duration> = None;
-        /// Send each server an authorization check about once a day, to verify that it would accept a reprovision
-        /// request. The check changes nothing, but appears as `reprovision` in the server's audit log. See
-        /// docs/reference/renewal.md#authorization-checks.
+        /// Check about once a day that each server would accept a reprovision request. The check appears as
+        /// `reprovision` in the server's audit log. See docs/reference/renewal.md#authorization-checks.
         ask_servers: bool = true;
-        /// A maintenance window: servers that are due for renewal are only reprovisioned at these times. The window
-        /// does not delay an operator's requests, or servers whose credentials would expire before it opens.
+        /// A maintenance window for renewal. It does not delay an operator's requests, or servers whose credentials
+        /// would expire before it opens.
         window: Option<RenewalWindow> = None;
     }
 }

@@ -66,19 +66,17 @@ pub enum TlsMode {
 section! {
     #[derive(Debug)]
     pub struct VaultSettings {
-        /// The key that verifies the signature of each server's provisioning.jwt. Give the path of a file with a
-        /// certificate, a public key or a hex-encoded Ed25519 key, or give the hex-encoded key itself.
+        /// The key that verifies provisioning.jwt: a hex-encoded Ed25519 key, or a file with such a key, a certificate
+        /// or a public key.
         jwt_verify_cert: Option<String> = None, example "/etc/quartermaster/signer.pem";
-        /// File with the signing key for server JWTs. The file is read again for each server, so you can replace it
-        /// without a restart.
+        /// File with the signing key for server JWTs. You can replace it without a restart.
         jwt_signing_key: Option<PathBuf> = None, example "/etc/quartermaster/signer.seed";
-        /// File with the chain issuer token that belongs to `jwt_signing_key`. Set it if the signing key is not the
-        /// organization issuer's own key.
+        /// File with the chain issuer token of `jwt_signing_key`, unless that is the organization issuer's own key.
         jwt_signing_token: Option<PathBuf> = None, example "/etc/quartermaster/signer.jwt";
         /// How long a server JWT is valid, unless the helper sets an expiry.
         server_jwt_validity: Duration = Duration::from_hours(365 * 24), in Duration::from_secs(1)..;
-        /// (+) Let Quartermaster sign a server's certificate when the rules or the helper don't supply one. This
-        /// section enables `features.pki`. See docs/certificates.md.
+        /// (+) Sign a server's certificate when the rules or the helper don't supply one. This enables `features.pki`.
+        /// See docs/certificates.md.
         certificates: Option<CertificateSettings> = None, example "{names: ['*.example.net'], ca: {certificate: signer.pem, key: signer.key}}";
     }
     and {

@@ -24,11 +24,11 @@ fn values(page: &str) -> BTreeMap<String, f64> {
 fn check_series(program: &str, page: &str) {
     let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let reference = fs::read_to_string(reference).unwrap();
-    let begin = format!("### `quartermaster_{program}_");
+    let begin = format!("| `quartermaster_{program}_");
     let documented: BTreeSet<&str> = reference
         .lines()
         .filter(|line| line.starts_with(&begin))
-        .map(|line| line.trim_matches(['#', ' ', '`']))
+        .filter_map(|line| line.split(['`', '{']).nth(1))
         .collect();
     let told: BTreeSet<&str> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();

@@ -58,63 +58,60 @@ settings! {
     /// Name of this instance. Default: the host name if it contains two dots, otherwise the machine's fully qualified
     /// domain name.
     "identity": Text;
-    /// How many seconds a request remains valid after it is sent. Default: 60.
+    /// How many seconds a request remains valid. Default: 60.
     "ttl": Int;
-    /// How many seconds discovery waits for replies. A fleet scan ends when no reply has arrived for this long. The
-    /// value is also added to the timeout of every request. Default: 2.
+    /// How many seconds discovery waits for replies, and a fleet scan for its next reply. It is also added to every
+    /// request's timeout. Default: 2.
     "discovery_timeout": Int;
-    /// The security provider. `file`, `puppet` and `certmanager` use x509 certificates and version 1 of the Choria
-    /// protocol. `choria` uses tokens and version 2. Default: `puppet`.
+    /// `file`, `puppet` and `certmanager` use x509 certificates and version 1 of the Choria protocol. `choria` uses
+    /// tokens and version 2. Default: `puppet`.
     "plugin.security.provider": Text;
-    /// Client certificate file. Required with the `file` security provider.
+    /// Client certificate file. Required with `file`.
     "plugin.security.file.certificate": Path;
-    /// Private key file for the client certificate. Required with the `file` security provider.
+    /// Its private key file. Required with `file`.
     "plugin.security.file.key": Path;
-    /// CA file that verifies the broker. Required with the `file` security provider.
+    /// CA file that verifies the broker. Required with `file`.
     "plugin.security.file.ca": Path;
-    /// Client token file. Required with the `choria` security provider.
+    /// Client token file. Required with `choria`.
     "plugin.security.choria.token_file": Path;
-    /// Seed file that belongs to the client token. Required with the `choria` security provider.
+    /// Its seed file. Required with `choria`.
     "plugin.security.choria.seed_file": Path;
-    /// Optional client certificate file for the `choria` security provider. Set it together with
-    /// `plugin.security.choria.key`.
+    /// Optional client certificate file with `choria`.
     "plugin.security.choria.certificate": Path;
-    /// Private key file for `plugin.security.choria.certificate`.
+    /// Its private key file. Set both or neither.
     "plugin.security.choria.key": Path;
-    /// CA file that verifies the broker with the `choria` security provider. **Always set it.** Otherwise the broker's
-    /// certificate is not verified, and a machine that impersonates the broker can steal the password and the token.
+    /// CA file that verifies the broker with `choria`. **Always set it.** Otherwise a machine that impersonates the
+    /// broker can steal the password and the token.
     "plugin.security.choria.ca": Path;
-    /// Ignored. The key is accepted for compatibility with Choria.
+    /// Accepted, and ignored.
     "plugin.security.issuer.names": List;
-    /// Ignored. The key is accepted for compatibility with Choria.
+    /// Accepted, and ignored.
     "plugin.security.cipher_suites": List;
-    /// Ignored. The key is accepted for compatibility with Choria.
+    /// Accepted, and ignored.
     "plugin.security.ecc_curves": List;
-    /// With the `file` security provider, accept a broker certificate that has the broker's name only in its common
-    /// name. The `puppet` security provider always accepts such certificates.
+    /// With `file`, accept a broker certificate that names the broker only in its common name, as `puppet` always does.
     "plugin.security.support_legacy_certificates": Bool;
-    /// Ignored. The key is accepted for compatibility with Choria.
+    /// Accepted, and ignored.
     "plugin.security.client_anon_tls": Bool;
-    /// Directory with the certificates and keys for the `puppet` or `certmanager` security provider. For `puppet`, the
-    /// default is Puppet's SSL directory. For `certmanager`, it must contain cert.pem, key.pem and ca.pem.
+    /// Directory with the certificates and keys. `puppet` defaults to Puppet's SSL directory. `certmanager` expects
+    /// cert.pem, key.pem and ca.pem.
     "plugin.choria.ssldir": Path;
-    /// The brokers to connect to. Write each as `host:port`, or as `wss://host:port` or `ws://host:port` for a
-    /// WebSocket port. Both WebSocket schemes use TLS, unless you combine `ws://` with `choria_insecure`.
+    /// The brokers, each as `host:port`, `wss://host:port` or `ws://host:port`. Both WebSocket schemes use TLS, except
+    /// `ws://` with `choria_insecure`.
     "plugin.choria.middleware_hosts": List;
-    /// Look up the brokers in SRV records if `plugin.choria.middleware_hosts` is not set. If there are no records,
-    /// `puppet:4222` is used. Default: true.
+    /// Without `middleware_hosts`, look up the brokers in SRV records, falling back to `puppet:4222`. Default: true.
     "plugin.choria.use_srv": Bool;
-    /// The domain in which SRV records are looked up. Default: this machine's domain.
+    /// The domain of the SRV records. Default: this machine's.
     "plugin.choria.srv_domain": Text, "CHORIA_SRV_DOMAIN";
-    /// Timeout for connecting to one broker address, not including the DNS lookup. The maximum is 120s. Default: 2s.
+    /// Timeout for connecting to one broker address, excluding the DNS lookup. At most 120s. Default: 2s.
     "plugin.choria.network.connect_timeout": Duration;
-    /// Federation is not supported. If this key is set, the instance does not start.
+    /// Federation is not supported, so this key prevents the start.
     "plugin.choria.federation.collectives": List, "CHORIA_FED_COLLECTIVE";
-    /// User name for the broker. It is only used if `broker_provisioning_password` is not set.
+    /// User name for the broker, unless `broker_provisioning_password` is set.
     "plugin.nats.user": Text, "MCOLLECTIVE_NATS_USERNAME";
     /// Password of `plugin.nats.user`.
     "plugin.nats.pass": Secret, "MCOLLECTIVE_NATS_PASSWORD";
-    /// NATS credentials file for the broker. The fleet connection also uses this file, unless it has its own token.
+    /// NATS credentials file, also for a fleet connection without its own token.
     "plugin.nats.credentials": Text, "MCOLLECTIVE_NATS_CREDENTIALS";
 }
 

@@ -11,16 +11,14 @@ use quartermaster_common::section;
 section! {
     #[derive(Debug, Copy)]
     pub struct RosterSettings {
-        /// How often Quartermaster runs discovery to find servers in provisioning mode. Servers that send a startup
-        /// event are provisioned immediately.
+        /// How often discovery looks for servers in provisioning mode. Servers that send a startup event are
+        /// provisioned immediately.
         interval: Duration = Duration::from_mins(1), in Duration::from_mins(1)..;
-        /// (+) Maximum number of servers that are provisioned at the same time. 0 means 32 times `workers`.
+        /// (+) Maximum number of concurrent provisioning attempts. 0 means 32 times `workers`.
         in_flight: usize = 0, in 0..=10_000_000;
-        /// (+) Maximum number of servers that wait in the queue. Servers that don't fit are found again by a later
-        /// discovery.
+        /// (+) Maximum number of queued servers. A later discovery finds the others again.
         queue: usize = 50_000, in 0..=10_000_000;
-        /// (+) Exponential backoff for retrying a server after a failed provisioning attempt. The delay doubles with
-        /// each failure.
+        /// (+) Exponential backoff after a failed provisioning attempt. The delay doubles with each failure.
         retry: RetryPolicy = RetryPolicy::default();
     }
     and {

@@ -44,14 +44,13 @@ pub(super) const CA_KEY: &str = "certificates.ca.key";
 section! {
     #[derive(Debug)]
     pub struct CertificateSettings {
-        /// Names of the servers that may get a certificate. `*` is a wildcard that matches any text. Required.
+        /// Server names that may get a certificate. `*` matches any text. Required.
         names: Vec<String> = Vec::new(), example "['*.example.net']";
         /// How long an issued certificate is valid.
         validity: Duration = Duration::from_hours(90 * 24), in Duration::from_mins(1)..=Duration::from_hours(100 * 365 * 24);
-        /// Sign certificates with a CA whose certificate and key are files on this machine. Set either `ca` or `vault`.
+        /// Sign with a CA on this machine. Set either `ca` or `vault`.
         ca: Option<LocalCa> = None;
-        /// Sign certificates with the PKI secrets engine of HashiCorp Vault or OpenBao, so that the CA's key stays
-        /// there.
+        /// Sign with the PKI secrets engine of HashiCorp Vault or OpenBao.
         vault: Option<VaultPki> = None;
     }
     and {
@@ -63,9 +62,9 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct LocalCa {
-        /// File with the certificate of the signing CA, followed by any intermediate CAs above it.
+        /// File with the CA's certificate, followed by any intermediate CAs above it.
         certificate: PathBuf = PathBuf::new(), example "/etc/quartermaster/signer.pem";
-        /// File with the private key of the signing CA.
+        /// File with the CA's private key.
         key: PathBuf = PathBuf::new(), example "/etc/quartermaster/signer.key";
     }
 }

@@ -55,12 +55,11 @@ const MAX_NAME_IN_MESSAGE: usize = 120;
 section! {
     #[derive(Debug)]
     pub struct VaultPki {
-        /// URL of Vault. `http://` is only allowed if Vault runs on this machine.
+        /// URL of Vault. `http://` is only allowed on this machine.
         address: String = String::new(), example "https://vault.example.net:8200";
-        /// The API path that signs certificates with a PKI role, in the form `MOUNT/sign/ROLE`.
+        /// The API path that signs certificates: `MOUNT/sign/ROLE`.
         path: String = String::new(), example "pki/sign/choria";
-        /// File with a Vault token that has the `update` capability on `path`. Quartermaster renews the token, and
-        /// reloads the file when it changes.
+        /// File with a Vault token that may `update` the `path`. Quartermaster renews the token, and reloads the file.
         token_file: PathBuf = PathBuf::new(), example "/etc/quartermaster/vault.token";
         /// CA file that verifies Vault's TLS certificate. Default: the system's trust store.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/vault-ca.pem";

@@ -30,11 +30,11 @@ const NESTING_DEPTH: usize = 100_000;
 const DAY: i64 = 86_400;
 
 /// A wrong reply. `--fault` takes the name in snake case; the comment is the description in
-/// docs/reference/faults.md.
+/// docs/benchmarks.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Malformation {
-    /// All outputs have wrong JSON types
+    /// Outputs of wrong JSON types
     WrongTypes,
     /// Every output is null
     NullOutputs,
@@ -44,95 +44,95 @@ pub enum Malformation {
     DataNotObject,
     /// An undefined status code
     UnknownStatus,
-    /// An error text with line breaks, control characters and 64 KiB of filler
+    /// A 64 KiB error with control characters
     HostileText,
-    /// 400 KiB of filler in the outputs, nearly the broker's limit
+    /// 400 KiB of filler
     Oversized,
     /// The payload is not JSON
     NotJson,
     /// Arrays nested 100,000 deep
     DeepJson,
-    /// The reply names another server as sender
+    /// Another server as sender
     WrongSender,
-    /// The reply has the ID of another request
+    /// Another request's ID
     WrongRequest,
-    /// The reply names another agent
+    /// Another agent
     WrongAgent,
-    /// The reply uses the other protocol version
+    /// The other protocol version
     OtherGeneration,
-    /// The transport's `headers` is null
+    /// Null transport `headers`
     HeadersNull,
-    /// The transport has no `headers`
+    /// No transport `headers`
     HeadersMissing,
-    /// The reply's hash is wrong
+    /// A wrong hash
     BadHash,
-    /// The transport is truncated
+    /// A truncated transport
     Truncated,
     /// The transport's data is not base64
     BadBase64,
     /// An empty message
     EmptyFrame,
-    /// Valid claims with algorithm `none`
+    /// Algorithm `none`
     JwtAlgNone,
-    /// Valid claims signed with HS256, with the text of the verification key as secret
+    /// HS256, with the verification key as secret
     JwtHs256,
-    /// Valid claims with algorithm RS256, although the configured key is Ed25519
+    /// RS256 instead of Ed25519
     JwtRs256,
-    /// A token that has expired
+    /// An expired token
     JwtExpired,
-    /// A token that is not valid yet
+    /// A future token
     JwtNotYetValid,
-    /// A token for another purpose, signed with the right key
+    /// A token for another purpose
     JwtWrongPurpose,
-    /// Valid claims signed with another key
+    /// Signed with another key
     JwtOtherKey,
-    /// Text that is not a token
+    /// Not a token
     JwtGarbage,
     /// An empty token
     JwtEmpty,
-    /// An X25519 key of 31 bytes
+    /// A 31-byte X25519 key
     EcdhShort,
-    /// The all-zero X25519 key, which gives an all-zero shared secret
+    /// The all-zero X25519 key
     EcdhZero,
-    /// An X25519 key that is not hexadecimal
+    /// A non-hexadecimal X25519 key
     EcdhNotHex,
-    /// A public key of 31 bytes
+    /// A 31-byte key
     PublicKeyShort,
-    /// A public key of 33 bytes
+    /// A 33-byte key
     PublicKeyLong,
-    /// A public key that is not hexadecimal
+    /// A non-hexadecimal key
     PublicKeyNotHex,
     /// A signature over a different nonce
     SignatureWrong,
-    /// A signature of 63 bytes
+    /// A 63-byte signature
     SignatureShort,
-    /// Text that is not PEM
+    /// Not PEM
     NonPemCsr,
-    /// PEM around bytes that are not a certificate request
+    /// PEM around other bytes
     CsrGarbage,
-    /// An invalid signature (proof of possession)
+    /// An invalid signature
     CsrBadProof,
-    /// The common name of another server
+    /// Another server's common name
     CsrWrongName,
-    /// A privileged name as alternative DNS name
+    /// A privileged DNS name
     CsrPrivilegedName,
-    /// A privileged DNS name in capital letters
+    /// One in capitals
     CsrPrivilegedUpper,
-    /// A privileged DNS name with a trailing dot
+    /// One with a trailing dot
     CsrPrivilegedDot,
-    /// A privileged DNS name followed by NUL, which truncates C strings
+    /// One followed by NUL
     CsrPrivilegedNul,
-    /// A privileged name as host of an e-mail address
+    /// One in an e-mail address
     CsrPrivilegedEmail,
-    /// A privileged name as host of a URI
+    /// One in a URI
     CsrPrivilegedUri,
-    /// A privileged name inside a directory name
+    /// One in a directory name
     CsrPrivilegedDirectory,
-    /// A privileged name inside an otherName
+    /// One in an otherName
     CsrPrivilegedOther,
     /// A request for a CA certificate
     CsrCa,
-    /// The key usage for signing certificates, without the CA flag
+    /// Certificate signing without the CA flag
     CsrCertSign,
     /// An unknown critical extension
     CsrUnknownCritical,

@@ -16,17 +16,17 @@ section! {
     #[derive(PartialEq, Eq)]
     #[derive(Debug)]
     pub struct ProviderConfine {
-        /// Prevent the provider and its child processes from gaining privileges, for example through setuid.
+        /// Prevent gaining privileges, for example through setuid.
         no_new_privileges: bool = false;
-        /// User ID to run the provider as. Quartermaster needs the privilege to switch users.
+        /// User ID to run as. Quartermaster needs the privilege to switch users.
         uid: Option<u32> = None, in Some(0)..=Some(MAX_ID), example "990";
-        /// Group ID to run the provider as. All supplementary groups are dropped.
+        /// Group ID to run as, without supplementary groups.
         gid: Option<u32> = None, in Some(0)..=Some(MAX_ID), example "990";
         /// Maximum number of open files per process.
         open_files: Option<u64> = None, in Some(16)..=Some(1_048_576), example "256";
         /// Maximum virtual memory per process, in bytes or with a unit. Go programs reserve far more than they use.
         memory: Option<MemorySize> = None, in Some(MemorySize(8 << 20)).., example "2G";
-        /// Maximum number of processes and threads. The limit counts all processes of the same user.
+        /// Maximum number of processes and threads of the same user.
         processes: Option<u64> = None, in Some(1)..=Some(4_194_304), example "64";
     }
 }

@@ -50,14 +50,14 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct ProviderEnv {
-        /// Which environment variables the provider inherits. `clean`: only common ones, such as `PATH` and proxy
-        /// settings. `inherit`: all except Quartermaster's own secrets.
+        /// `clean` passes on only common variables, such as `PATH` and proxy settings. `inherit` passes on all except
+        /// Quartermaster's secrets.
         mode: Inherit = Inherit::Clean;
-        /// Names of additional environment variables to pass to the provider.
+        /// Additional environment variables to pass on.
         pass: Vec<String> = Vec::new(), example "[AWS_PROFILE]";
-        /// Environment variables to set, with their values.
+        /// Environment variables to set.
         set: BTreeMap<String, SecretString> = BTreeMap::new(), example "{TZ: UTC}";
-        /// Environment variables to set, each with the file that contains its value. Paths are relative to this file.
+        /// Environment variables to set from files. Paths are relative to this file.
         set_file: BTreeMap<String, PathBuf> = BTreeMap::new(), example "{DNS_TOKEN: dns.token}";
     }
 }

@@ -31,13 +31,13 @@ impl Default for Restart {
 
 section! {
     Restart:
-    /// Initial delay of the exponential backoff between restarts.
+    /// Initial backoff between restarts after a crash.
     min;
-    /// Maximum delay between restarts.
+    /// Maximum backoff between restarts.
     max;
-    /// Number of crashes within `window` after which the provider is temporarily disabled.
+    /// This many crashes within `window` disable the provider.
     limit, in 1..=1_000;
-    /// Time window in which crashes are counted. A disabled provider is enabled again after this time.
+    /// How long crashes count, and how long the provider stays disabled.
     window;
 }
 

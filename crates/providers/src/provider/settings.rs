@@ -34,27 +34,24 @@ pub const HELPER_WINDOW: Duration = Duration::from_mins(1);
 section! {
     /// The settings of a runner. The caller reads files and the environment.
     pub struct ProviderSettings {
-        /// `exec:` followed by the path of the provider's executable, relative to this file, or a built-in provider:
-        /// `builtin/file` or `builtin/exec`, see docs/providers/index.md#builtin-providers.
+        /// `exec:` followed by the executable's path, relative to this file, or `builtin/file` or `builtin/exec`. See
+        /// docs/providers/index.md#builtin-providers.
         source: ProviderSource = ProviderSource::default(), example "exec:/usr/lib/providers/dns";
-        /// Configuration of the provider, as defined by its schema. It may contain secrets and is never shown.
-        /// Relative paths are resolved from the directory of this file.
+        /// The provider's configuration, as its schema defines it. It is never shown. Paths are relative to this file.
         config: HiddenMembers = HiddenMembers::default(), example "{endpoint: 'https://dns.example.net'}";
-        /// YAML file with further keys of `config`, such as the secret ones. The path is relative to this file.
+        /// YAML file with further keys of `config`, such as secrets. The path is relative to this file.
         config_file: Option<PathBuf> = None, example "dns-secrets.yaml";
-        /// SHA-256 digest of the executable, as printed by `quartermaster provider lock`. An executable with a
-        /// different digest is not started. Default: not checked.
+        /// Only start an executable with this digest, which `quartermaster provider lock` prints.
         sha256: Option<ProgramDigest> = None, example "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
-        /// What to run after verifying `sha256`. `copy`: a private copy of the executable. `check`: the original
-        /// file.
+        /// After verifying `sha256`, `check` runs the original file, and `copy` a private copy.
         pin: PinMode = PinMode::Check;
         /// Timeouts for requests to the provider.
         timeouts: Timeouts = Timeouts::default();
-        /// Maximum number of concurrent calls per process. The provider may declare a lower limit. Default: 64.
+        /// Maximum concurrent calls per process, unless the provider declares fewer. Default: 64.
         max_in_flight: Option<NonZeroUsize> = None, in NonZeroUsize::new(1)..=NonZeroUsize::new(1_000), example "8";
         /// Number of provider processes.
         instances: NonZeroUsize = NonZeroUsize::MIN, in NonZeroUsize::MIN..=MAX_INSTANCES;
-        /// Working directory of the provider. Default: Quartermaster's working directory.
+        /// Working directory. Default: Quartermaster's.
         cwd: Option<PathBuf> = None, example "/var/lib/dns";
         /// Environment variables of the provider.
         env: ProviderEnv = ProviderEnv::default();
@@ -62,20 +59,19 @@ section! {
         restart: Restart = Restart::default();
         /// Workarounds for providers that don't follow the protocol.
         compat: ProviderCompat = ProviderCompat::default();
-        /// Wrapper command that starts the provider's executable, for example in a sandbox.
+        /// Command that starts the executable, such as a sandbox.
         wrapper: Vec<String> = Vec::new(), example "[bwrap, --ro-bind, /, /, --tmpfs, /tmp, --unshare-net, --]";
         /// Fail a call if its outputs don't match the schema.
         strict_outputs: bool = false;
-        /// When to start the provider. `eager`: when Quartermaster starts. `lazy`: on the first provider call.
+        /// `eager` starts the provider with Quartermaster, and `lazy` on its first call.
         start: StartMode = StartMode::Lazy;
-        /// Stop a provider process after it has been idle for this long.
+        /// Stop a process that has been idle for this long.
         idle_stop: Option<Duration> = None;
-        /// Help text that is shown if the provider's executable is missing.
+        /// Text to show if the executable is missing.
         install_hint: Option<String> = None, example "apt install provider-dns";
-        /// Maximum size of a protocol message to or from the provider, in bytes.
+        /// Maximum size of a protocol message, in bytes.
         max_frame_bytes: usize = DEFAULT_MAX_FRAME, in 4_096..=1_073_741_824;
-        /// Privilege and resource limits for the provider and its child processes, see
-        /// docs/providers/index.md#restrict-a-provider.
+        /// Limits for the provider and its child processes. See docs/providers/index.md#restrict-a-provider.
         confine: ProviderConfine = ProviderConfine::default();
     }
     and {
@@ -113,11 +109,9 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct AllowedPrograms {
-        /// (+) The only directory from which providers may be started, after symbolic links are resolved. Default:
-        /// any directory.
+        /// (+) Only start providers from this directory, after resolving symbolic links.
         directory as "providers_dir": Option<PathBuf> = None, example "/usr/lib/providers";
-        /// (+) SHA-256 digests of the executables that may be started as providers. An empty list allows none.
-        /// Default: any executable.
+        /// (+) Only start providers with these SHA-256 digests. An empty list allows none. Default: any.
         digests as "providers_allow": Option<Vec<ProgramDigest>> = None, example "[]";
     }
 }
@@ -132,16 +126,15 @@ const MAX_INSTANCES: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);
 section! {
     #[derive(Debug, Copy)]
     pub struct ProviderCompat {
-        /// What to do if the provider prints a line to standard output that is not a protocol message. `log`: log
-        /// the line. `fail`: stop the process.
+        /// If standard output has a line that is not a protocol message, `log` logs it, and `fail` stops the process.
         stray_stdout: StrayStdout = StrayStdout::Fail;
-        /// `probe`: send liveness pings even if the provider doesn't declare support for them.
+        /// `probe` sends liveness pings even if the provider doesn't declare them.
         ping: PingMode = PingMode::Declared;
-        /// How to get the schema. Use `describe` for a provider that has no `schema` subcommand.
+        /// Use `describe` for a provider that has no `schema` subcommand.
         schema_probe: SchemaProbe = SchemaProbe::Schema;
-        /// What to send in the `undo` field of a request. `auto`: an object. `never`: omit the field.
+        /// `auto` sends an object in a request's `undo` field, and `never` omits it.
         undo: UndoForm = UndoForm::Auto;
-        /// How values are interpreted. `standard`: as the provider protocol specifies.
+        /// `standard` interprets values as the protocol specifies.
         values: ValueForm = ValueForm::Standard;
         /// Which values of type `any` are sent with their type. `nested`: those inside another type. `plain`: none. `cty`: all.
         /// Default: `nested`.

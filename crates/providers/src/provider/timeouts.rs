@@ -49,19 +49,19 @@ impl Default for Timeouts {
 
 section! {
     Timeouts:
-    /// Timeout for the provider's `schema` subcommand.
+    /// Timeout for the `schema` subcommand.
     schema, in MILLISECOND..;
-    /// Timeout from the start of a process until it answers the `describe` request.
+    /// Timeout for starting and answering `describe`.
     describe, in MILLISECOND..;
-    /// Timeout for the `configure` request, and for read-only requests such as lookups and validation.
+    /// Timeout for `configure`, and for read-only requests such as lookups.
     configure, in MILLISECOND..;
-    /// Timeout for one call of an action, unless the action declares its own. 0s: no timeout.
+    /// Timeout for an action that declares none. 0s: no timeout.
     execute;
-    /// Timeout for sending one message to the provider.
+    /// Timeout for sending one message.
     write, in MILLISECOND..;
-    /// Grace period for a process to shut down, after which it is killed.
+    /// Grace period before a stopping process is killed.
     shutdown, in MILLISECOND..;
-    /// How long to wait for the response to a call that was canceled.
+    /// Timeout for the response to a canceled call.
     cancel, in MILLISECOND..;
 }
 

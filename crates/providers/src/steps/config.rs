@@ -19,10 +19,9 @@ section! {
     /// The steps of an attempt, checked as far as possible without the providers' schemas.
     #[derive(Debug)]
     pub struct StepsConfig {
-        /// Steps that run before the server receives its configuration, in the listed order.
+        /// Steps that run in order before the server receives its configuration.
         before: Vec<StepConfig> = Vec::new();
-        /// Steps that run after the server receives its configuration and before it restarts. They have the same
-        /// keys as the steps in `before`.
+        /// Steps that run between the server's configuration and its restart, with the same keys as `before`.
         after: Vec<StepConfig> = Vec::new();
     }
 }
@@ -30,9 +29,9 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct StepConfig {
-        /// A unique name. Later steps refer to this step's outputs as `steps.<name>`. Required.
+        /// A unique name, by which later steps read its outputs: `steps.<name>`. Required.
         name: String = String::new(), example "record";
-        /// The name of an entry in `providers`. Required.
+        /// An entry of `providers`. Required.
         provider: String = String::new(), example "NAME";
         /// The provider action to run. Required.
         action: String = String::new(), example "record_create";
@@ -40,22 +39,19 @@ section! {
         attrs: Members = Members::new(), example "{zone: example.net, name: '${server.identity}'}";
         /// `true`, `false` or an expression in `${…}`. The step is skipped if it is false. Default: true.
         when: Option<Value> = None, example r#"'${server.facts.os == "linux"}'"#;
-        /// Timeout for one provider call, at most one day. 0s: use the timeout that the action declares, or else
-        /// the provider's `timeouts.execute`.
+        /// Timeout for one call. 0s selects the action's own timeout, or else `timeouts.execute`.
         timeout: Duration = Duration::ZERO, in Duration::ZERO..=Duration::from_hours(24);
-        /// Whether the step is undone if provisioning fails. `auto`: if the provider returns an undo action.
-        /// `always`: also request an undo action where the provider would normally keep the change. `never`: keep
-        /// the change.
+        /// If provisioning fails, `auto` runs any undo action that the provider returned. `always` also requests one
+        /// for changes that it would keep. `never` keeps the change.
         undo: UndoRequest = UndoRequest::Auto;
-        /// Maximum number of attempts. A provider call is retried only if it is known to have had no effect: the
-        /// provider was down, or returned `unavailable` or `rate_limited`. For `builtin/exec`, a value above 1
-        /// declares that the command has no effect if it fails, so any exit status other than 0 is retried.
+        /// Maximum number of attempts. A call is retried only if it had no effect: the provider was down, or returned
+        /// `unavailable` or `rate_limited`. `builtin/exec` retries any failure, so a failed command must have no
+        /// effect.
         tries: u32 = 1, in 1..=100;
-        /// What to do if the step fails. `fail`: the provisioning attempt fails, see
-        /// docs/providers/steps.md#failures. `ignore`: log the failure and continue.
+        /// `fail` fails the provisioning attempt, and `ignore` logs the failure and continues. See
+        /// docs/providers/steps.md#failures.
         on_failure: OnFailure = OnFailure::Fail;
-        /// `true`: skip the step for a server that has already been in service, for example during renewal.
-        /// `false`: run the step every time a server is provisioned.
+        /// Skip the step for a server that has already been in service, as during renewal.
         once: bool = false;
     }
     and {

@@ -27,25 +27,18 @@ impl NodeMetrics {
     /// Creates the metrics with all their labels, so that they are exported from the start. Doesn't fail in
     /// practice, because all names are valid.
     pub fn new() -> Result<Self, prometheus::Error> {
-        let modules = IntGaugeVec::new(
-            Opts::new("quartermaster_node_modules", "Modules of this machine by state"),
-            &["state"],
-        )?;
-        let restored = IntCounter::new(
-            "quartermaster_node_restored_total",
-            "Files restored after they were changed outside the mesh (configuration drift)",
-        )?;
+        let modules =
+            IntGaugeVec::new(Opts::new("quartermaster_node_modules", "This machine's modules"), &["state"])?;
+        let restored =
+            IntCounter::new("quartermaster_node_restored_total", "Files restored after configuration drift")?;
         let asks = IntCounterVec::new(
-            Opts::new(
-                "quartermaster_node_vault_asks_total",
-                "Requests for secrets that this machine sent to the mesh's vault, by outcome",
-            ),
+            Opts::new("quartermaster_node_vault_asks_total", "Requests for secrets"),
             &["outcome"],
         )?;
         let render = Histogram::with_opts(
             HistogramOpts::new(
                 "quartermaster_node_fill_seconds",
-                "Seconds from rendering a module's files until the engine responds",
+                "Time from rendering a module until the engine responds",
             )
             .buckets(RENDER_BUCKETS.to_vec()),
         )?;
@@ -57,8 +50,7 @@ impl NodeMetrics {
             asks.with_label_values(&[outcome]);
         }
 
-        let connected =
-            IntGauge::new("quartermaster_node_connected", "1 while the client is connected to a broker")?;
+        let connected = IntGauge::new("quartermaster_node_connected", "1 while connected to a broker")?;
         Ok(Self { modules, restored, asks, render, connected })
     }
 

@@ -54,15 +54,12 @@ impl ServeMetrics {
         };
 
         Ok(Self {
-            connected: gauge("quartermaster_mesh_connected", "1 while `serve` is connected to a broker")?,
-            leader: gauge(
-                "quartermaster_mesh_leader",
-                "1 while this instance of `serve` is the leader, which runs the rollouts",
-            )?,
+            connected: gauge("quartermaster_mesh_connected", "1 while connected to a broker")?,
+            leader: gauge("quartermaster_mesh_leader", "1 while this instance runs the rollouts")?,
             polled: gauge(
                 "quartermaster_mesh_surveyed",
-                "1 if the last status poll of the machines succeeded. Otherwise, the numbers of machines, \
-                 modules, rollouts and problems are missing",
+                "1 if the last status poll succeeded. Otherwise, the numbers of machines, modules, rollouts and \
+                 problems are missing",
             )?,
             machines: gauges(
                 "quartermaster_mesh_machines",
@@ -72,7 +69,7 @@ impl ServeMetrics {
             )?,
             modules: gauges(
                 "quartermaster_mesh_modules",
-                "Modules on machines by state, excluding those that a rollout has not reached yet",
+                "Modules on machines, except those that a rollout has not reached",
                 "state",
                 &PolledState::ALL.map(PolledState::name),
             )?,
@@ -84,7 +81,7 @@ impl ServeMetrics {
             )?,
             problems: gauges(
                 "quartermaster_mesh_problem",
-                "1 if `status` shows a problem with this component of the mesh",
+                "1 if `status` shows a problem",
                 "part",
                 &[MeshStatus::SERVICES.as_slice(), &[ROLLOUTS]].concat(),
             )?,

@@ -157,9 +157,9 @@ impl EngineMetrics {
             Ok::<_, prometheus::Error>(gauge)
         };
 
-        let files = "Files that the engine was asked to write, by the action taken";
-        let programs = "Restarts, reloads and commands after a change, by result";
-        let seconds = "Seconds to write the files of a request, without restarts, reloads and commands";
+        let files = "Files that the engine was asked to write";
+        let programs = "Restarts, reloads and commands";
+        let seconds = "Time to write a request's files, without restarts, reloads and commands";
         let seconds =
             HistogramOpts::new("quartermaster_engine_write_seconds", seconds).buckets(BUCKETS.to_vec());
         let seconds = Histogram::with_opts(seconds)?;
@@ -171,7 +171,7 @@ impl EngineMetrics {
             seconds,
             connected: gauge(
                 "quartermaster_engine_connected",
-                "1 while the engine is connected to a broker, or runs without one",
+                "1 while connected to a broker, or running without one",
             )?,
             modules: gauge(
                 "quartermaster_engine_modules",
@@ -179,12 +179,11 @@ impl EngineMetrics {
             )?,
             pending: gauge(
                 "quartermaster_engine_programs_owed",
-                "Outstanding restarts, reloads and commands. A value above 0 for several minutes means that a \
-                 unit is failing",
+                "Outstanding restarts, reloads and commands. If it stays above 0 for minutes, a unit is failing",
             )?,
             unreadable: gauge(
                 "quartermaster_engine_unreadable_rows",
-                "Rows of the engine's database that this version cannot read",
+                "Database rows that this version cannot read",
             )?,
         })
     }

@@ -385,7 +385,7 @@ impl VaultMetrics {
             Ok::<_, prometheus::Error>(gauge)
         };
 
-        let help = "Requests by outcome: sealed means that a secret was sent, none that no response was sent";
+        let help = "Requests. `sealed` ones got a secret, and `none` no response";
         let requests =
             IntCounterVec::new(Opts::new("quartermaster_vault_requests_total", help), &["outcome"])?;
         for outcome in OUTCOMES {
@@ -393,8 +393,7 @@ impl VaultMetrics {
         }
         registry.register(Box::new(requests.clone()))?;
 
-        let help =
-            "Seconds from a request to its response, including the wait for the module assignments to load";
+        let help = "Time from a request to its response";
         let seconds =
             HistogramOpts::new("quartermaster_vault_request_seconds", help).buckets(BUCKETS.to_vec());
         let seconds = Histogram::with_opts(seconds)?;
@@ -402,7 +401,7 @@ impl VaultMetrics {
 
         let reachable = gauge(
             "quartermaster_vault_values_reachable",
-            "0 while the external key-value store that holds the secrets does not respond",
+            "0 while the external store of secrets does not respond",
         )?;
         reachable.set(1);
 
@@ -416,16 +415,11 @@ impl VaultMetrics {
             )?,
             unsent: gauge(
                 "quartermaster_vault_changes_unsaid",
-                "Notifications of changed secrets that the broker has not stored yet. Stays above 0 while the \
-                 stream is missing",
+                "Change notifications that the broker has not stored yet, as while the stream is missing",
             )?,
             reachable,
-            connected: gauge("quartermaster_vault_connected", "1 while the vault is connected to a broker")?,
-            standby: gauge(
-                "quartermaster_vault_standby",
-                "1 while this vault is a standby, because another \
-                vault is active",
-            )?,
+            connected: gauge("quartermaster_vault_connected", "1 while connected to a broker")?,
+            standby: gauge("quartermaster_vault_standby", "1 while another vault is active")?,
         })
     }
 
