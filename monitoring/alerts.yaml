@@ -235,7 +235,7 @@ groups:
           summary: '{{ $value }} instances claim to be the leader of the election {{ $labels.election }}'
           description: 'The instances are connected to brokers that cannot reach each other (split brain), or one instance is hung.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastertwoleaders'
-      # An instance could not renew its [claim](reference/clusters.md#shared-work) (a lease) on a server, so another
+      # An instance could not renew its [claim](clusters.md#shared-work) (a lease) on a server, so another
       # instance took over. Look for the cause:
       #
       # - a frozen or overloaded machine
@@ -298,7 +298,7 @@ groups:
           summary: '{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptors'
           description: 'At the limit, the instance cannot start helpers or open connections.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterfilesrunout'
-      # Too many servers did not come back after restarting, so the [canary rollout](staging.md) has paused
+      # Too many servers did not come back after restarting, so the [canary rollout](changes.md) has paused
       # provisioning. The remaining servers wait and are not changed.
       #
       # 1. `quartermaster status` shows the configuration revision and some of the affected servers;

@@ -57,7 +57,7 @@ section! {
         helper_dry_run: bool = false;
 
         /// (+) The canary rollout limits how many servers may be unconfirmed (configured, but not yet seen in service).
-        /// See docs/staging.md.
+        /// See docs/changes.md.
         canary as "staging": CanarySettings = CanarySettings::default();
         /// (+) File with the admins and readers who may send commands over the fleet connection. The path is relative
         /// to this file. `quartermaster site` writes it, and changes need no restart.
@@ -136,7 +136,7 @@ section! {
         /// state is only in memory. See docs/reference/state.md.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
         /// (+) File with the secret that encrypts shared server facts: at least 16 characters, the same on all
-        /// instances. Default: `admission.key_file` or `broker_provisioning_password`. See docs/diff.md#stored-facts.
+        /// instances. Default: `admission.key_file` or `broker_provisioning_password`. See docs/reference/state.md#stored-facts.
         facts_key_file: Option<PathBuf> = None, example "/etc/quartermaster/facts.key";
         /// (+) Treat unknown, duplicate and wrongly capitalized keys as errors. Also reject a server's configuration
         /// that lacks a required setting.

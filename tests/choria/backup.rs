@@ -1,4 +1,4 @@
-//! Runs the commands of docs/production.md with real servers, on one instance and on a cluster.
+//! Runs the commands of docs/backup.md with real servers, on one instance and on a cluster.
 use quartermaster_test_support::broker::free_port;
 
 use super::admission::{AdmissionNetwork, CONFIG, PATIENT_ADMISSION, Shows};
@@ -69,7 +69,7 @@ fn restore(option: &str, instances: usize) {
         "--expiry-unknown",
         "stop quartermaster &&\nfind",
     ]
-    .map(|words| block("production", words));
+    .map(|words| block("backup", words));
     // `reprovision --wait` fails if the evidence is too late for the first attempt.
     let mut site = AdmissionNetwork::start(option, PATIENT_ADMISSION);
     drop(site.folder.processes.pop());

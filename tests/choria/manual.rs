@@ -72,9 +72,9 @@ fn a_network_is_checked_and_controlled() {
     folder.follow(&first[3].replace("web1", "db1"));
     folder.comes_to_print("troubleshooting", "quartermaster status");
     folder.comes_to_print("troubleshooting", "quartermaster host db1");
-    let retry = block("reference/control", "xargs");
+    let retry = block("reference/api", "xargs");
     until(&folder, &format!("{retry}cat provisioner/state/audit.log"), "the helper is fixed");
-    folder.run(&format!("cd provisioner && {}", block("development/interfaces", "curl")));
+    folder.run(&format!("cd provisioner && {}", block("reference/api", "curl")));
     until(&folder, "quartermaster status || true", "broker upgrade");
 }
 
@@ -90,10 +90,10 @@ fn wrong_broker_pauses_provisioning() {
     for line in [&first[1], &first[2], &first[3], &first[3].replace("web1", "web2")] {
         folder.follow(line);
     }
-    folder.comes_to_print("staging", "quartermaster status");
-    folder.comes_to_print("staging", "--state unconfirmed");
+    folder.comes_to_print("changes", "quartermaster status");
+    folder.comes_to_print("changes", "--state unconfirmed");
 
-    folder.prints("staging", "quartermaster resume");
+    folder.prints("changes", "quartermaster resume");
     folder.answer("status", |status| status["ready"]["role"] != "paused");
 }
 
@@ -151,10 +151,10 @@ fn steps_are_applied_and_undone() {
     folder.replacements = vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}"))];
     folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
 
-    let commands = lines("providers/steps", "steps plan");
+    let commands = lines("providers/index", "steps plan");
     let plan = folder.run(&commands[0]);
     has(&plan, "record_create");
-    assert_shown("providers/steps", "steps plan", &plan);
+    assert_shown("providers/index", "steps plan", &plan);
     folder.run(&commands[1]);
     has(&folder.text("records.json"), "alias-of-");
     folder.run(&commands[2]);

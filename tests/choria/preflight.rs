@@ -102,7 +102,7 @@ fn diff_predicts_what_servers_get() {
     assert!(tried.contains("collectives: choria,london → choria,rome"), "{tried}");
     assert!(tried.contains("plugin.site.key: added") && !tried.contains("hunter2"), "{tried}");
 
-    site.folder.prints("diff", "--table");
+    site.folder.prints("changes", "--table");
 
     let only_web1 = json!([["same", null, ["web2.example.net"]], ["differs", null, ["web1.example.net"]]]);
     assert_eq!(site.diff("--table new/hosts.csv"), only_web1);
@@ -124,10 +124,10 @@ fn diff_predicts_what_servers_get() {
     });
 
     let untouched = site.file("web2", "server.jwt");
-    let command = block("diff", "reprovision --outdated");
+    let command = block("changes", "reprovision --outdated");
     let said = site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap());
     assert!(said.contains("1 of 1 server"), "{said}");
-    assert_shown("diff", "reprovision --outdated", &said);
+    assert_shown("changes", "reprovision --outdated", &said);
     assert!(site.file("web1", "server.conf").contains("collectives=choria,rome\n"));
     assert_eq!(site.file("web2", "server.jwt"), untouched);
     site.exits(0, "diff --exit-code");
@@ -146,7 +146,7 @@ fn missing_row_keeps_server_in_service() {
         "{said}"
     );
     assert_eq!(site.file("web1", "server.conf"), before);
-    site.folder.prints("diff", "quartermaster diff 'web*'");
+    site.folder.prints("changes", "quartermaster diff 'web*'");
 
     site.folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
     site.receives("web1", "server.conf", "rome");

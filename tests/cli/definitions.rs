@@ -61,19 +61,28 @@ fn commands_are_listed_under_headings() {
     }
 }
 
+fn program(name: &str) -> clap::Command {
+    match name {
+        "quartermaster" => definition::<quartermaster::cli::Command>(),
+        "quartermaster-lab" => definition::<quartermaster_emulator::command::Command>(),
+        _ => definition::<quartermaster_mesh::cli::MeshCommand>(),
+    }
+}
+
+/// Whether a line only names a command, without any argument.
+fn is_name(line: &str) -> bool {
+    let mut words = line.split_whitespace();
+    let program = program(words.next().unwrap());
+    words.try_fold(&program, |command, word| command.find_subcommand(word)).is_some()
+}
+
 /// Why a command line that a message or a page recommends is refused. Words in braces or capitals stand for a value.
 fn refusal(line: &str) -> Option<String> {
     let line =
         line.replace("steps {name}", "steps --help").replace("quartermaster {name}", "quartermaster --help");
     let line = regex::Regex::new(r"\{[^}]*\}").unwrap().replace_all(&line, "x");
     let words = shell_words::split(&line).unwrap();
-    let parsed = match words[0].as_str() {
-        "quartermaster" => definition::<quartermaster::cli::Command>().try_get_matches_from(&words),
-        "quartermaster-lab" => {
-            definition::<quartermaster_emulator::command::Command>().try_get_matches_from(&words)
-        }
-        _ => definition::<quartermaster_mesh::cli::MeshCommand>().try_get_matches_from(&words),
-    };
+    let parsed = program(&words[0]).try_get_matches_from(&words);
     let is_about_a_value = |error: &clap::Error| {
         matches!(
             error.kind(),
@@ -130,21 +139,42 @@ fn recommended_commands_are_whole() {
 fn commands_in_the_manual_are_valid() {
     let pages = quartermaster_test_support::require::success(
         "git",
-        std::process::Command::new("git").args(["ls-files", "*README.md", "docs/*.md", ":!tests"]),
+        std::process::Command::new("git").args([
+            "ls-files",
+            "*README.md",
+            "SECURITY.md",
+            "docs/*.md",
+            ":!tests",
+        ]),
     );
-    let command =
-        regex::Regex::new(r"(?m)(?:^(?:\$ )?|\| )(quartermaster(?:-mesh|-lab)? [a-z][^#|<>&\n]*)").unwrap();
+    let command = r"(quartermaster(?:-mesh|-lab)? [a-z][^`#|<>&\n]*)";
+    let in_block =
+        regex::Regex::new(&format!(r"(?m)(?:^ *(?:\$ )?|\| |&& |-- |exec quartermaster ){command}")).unwrap();
+    let in_text = regex::Regex::new(&format!(r"([Rr]un )?`(?:[^`]* -- )?{command}")).unwrap();
+    // A shell variable without quotes may be empty.
+    let optional = regex::Regex::new(r" \$[a-z]+\b").unwrap();
+
     let (mut count, mut faults) = (0, Vec::new());
     for page in pages.lines() {
         let text = std::fs::read_to_string(page).unwrap().replace("\\\n", " ").replace(" 2>", " >");
-        let lines = text.split("```").skip(1).step_by(2).flat_map(|block| command.captures_iter(block));
+        let text = optional.replace_all(&text, "");
+        let blocks = text.split("```").skip(1).step_by(2);
+        let prose = Vec::from_iter(text.split("```").step_by(2).flat_map(str::split_whitespace)).join(" ");
+
+        let shown = blocks.flat_map(|block| in_block.captures_iter(block)).map(|found| found[1].to_owned());
+        // A sentence may name a command without its arguments, unless it says to run it.
+        let quoted = in_text
+            .captures_iter(&prose)
+            .filter(|found| found.get(1).is_some() || !is_name(&found[2]))
+            .map(|found| found[2].to_owned());
+
         // Lines with these characters describe a syntax, or leave something out.
-        for line in lines.filter(|line| !line[1].contains(['[', '…'])) {
+        for line in shown.chain(quoted).filter(|line| !line.contains(['[', '…'])) {
             count += 1;
-            faults.extend(refusal(&line[1]).map(|why| format!("{page}: {why}")));
+            faults.extend(refusal(&line).map(|why| format!("{page}: {why}")));
         }
     }
-    assert!(count > 80 && faults.is_empty(), "{count}:\n{}", faults.join("\n"));
+    assert!(count > 250 && faults.is_empty(), "{count}:\n{}", faults.join("\n"));
 }
 
 #[test]

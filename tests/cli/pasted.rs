@@ -115,7 +115,7 @@ fn steps_of_init_end_at_a_failure() {
 #[test]
 fn restore_keeps_the_state_unless_the_archive_is_whole() {
     require::success("unshare", namespace().arg("true"));
-    let restore = blocks("docs/production.md").into_iter().find(|block| block.contains("tar -xzf")).unwrap();
+    let restore = blocks("docs/backup.md").into_iter().find(|block| block.contains("tar -xzf")).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let prepare =
         "mkdir bin && for name in tar gzip find mkdir touch head; do ln -s $(command -v $name) bin; done

@@ -21,7 +21,6 @@ Without `--config`, commands use `provisioner/provisioner.yaml` under the workin
 - Unquoted `yes`, `on`, `no` and `off` are booleans too. Quote strings that look like numbers or booleans, but never numbers.
 - Keys are case-insensitive, and the last duplicate wins. Both cause a warning.
 - Anchors, aliases and merge keys work. Only the first document is read.
-- In double quotes, `\'` is an apostrophe, unless the file has more than 100 of them, exceeds 256 KiB or contains `\a`.
 - Durations use the units `ns us ms s m h d w M y`, as in `1h30m`. `M` is 30 days, and `y` is 365 days.
 
 The tables give each key's default, or else its type, followed by any range. (+) marks a key or section that Choria Provisioner lacks. A path† is relative to the YAML file.
@@ -75,10 +74,10 @@ fn description(key: &KeyDefinition) -> String {
 
 fn row(key: &KeyDefinition) -> String {
     let mut text = description(key);
-    // The default of a map is in the rows of its keys.
+    // The default of a map is in the rows of its keys. One that depends on other keys is in the description.
     let default = key
         .default_text()
-        .filter(|_| !key.kind.is_empty())
+        .filter(|_| !key.kind.is_empty() && !key.description.contains(" Default: "))
         .map(|default| format!("`{}`", default.trim_matches('\'')));
 
     let is_named =

@@ -37,11 +37,9 @@ fn faults() {
 
     page.push_str(MALFORMED);
     for kinds in Malformation::value_variants().chunk_by(|a, b| a.action() == b.action()) {
-        let described = kinds.iter().map(|kind| {
-            format!("`{}`: {}.", kind.name(), kind.to_possible_value().unwrap().get_help().unwrap())
-        });
+        let names = kinds.iter().map(|kind| format!("`{}`", kind.name()));
         let action = kinds[0].action().map_or_else(|| "any".to_owned(), |name| format!("`{name}`"));
-        writeln!(page, "| {action} | {} |", Vec::from_iter(described).join(" ")).unwrap();
+        writeln!(page, "| {action} | {} |", Vec::from_iter(names).join(", ")).unwrap();
     }
     check_file(PAGE, &page);
 }

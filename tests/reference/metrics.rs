@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str], &str); 5] = [
         "Provisioner",
         &["quartermaster_", "process_"],
         "All of the provisioner's metrics have the label `site`, except `quartermaster_build_info`, `process_*` and \
-         `choria_election_*`. See also [why attempts end](control.md#why-attempts-end) and \
+         `choria_election_*`. See also [why attempts end](api.md#why-attempts-end) and \
          [the states of a server](../troubleshooting.md#the-states-of-a-server).",
     ),
     (

@@ -24,7 +24,7 @@ section! {
     #[derive(Debug)]
     pub struct AdmissionSettings {
         /// Which machines may enroll under a new name: `invited` ones (with a join token), or `anyone`. Others stay
-        /// `pending` until you run `quartermaster accept`.
+        /// `pending` until you `accept` them.
         new: NewNames = NewNames::Invited, example "invited";
         /// Whether a new name needs host key attestation. With `optional` and `new: anyone`, a machine without it is
         /// admitted, but its name is not bound.

@@ -42,7 +42,7 @@ impl JournalHandle {
             journal.set_value(DAMAGED_AT.to_owned(), None);
             if had_state && journal.paused.is_none() {
                 let why = "the journal was damaged, so removals and host key bindings may be lost; see \
-                    docs/production.md#after-a-damaged-journal"
+                    docs/backup.md#after-a-damaged-journal"
                     .to_owned();
                 let since = at_ms / 1000;
                 journal.set_value(DAMAGE_PAUSE.to_owned(), Some(since.to_string()));
@@ -75,8 +75,8 @@ pub(super) fn stamp_change(path: &Path) -> RowChange {
     RowChange::Value { key: STAMP_KEY.to_owned(), text: stamp(path).map(Into::into) }
 }
 
-/// Whether an instance has used the journal although the file `restored` was there already. Releases before
-/// 0.4.0 neither read nor remove that file.
+/// Whether an instance has used the journal although the file `restored` was there already. A state
+/// directory from before 0.4.0 can have a stale one.
 pub(super) fn has_run_since_restore(directory: &Path) -> bool {
     let compare_times = || -> std::io::Result<bool> {
         let marked_at = directory.join(RESTORED_FILE).metadata()?.modified()?;
@@ -123,8 +123,8 @@ pub(super) fn pause_if_restored(
         journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
 
         if journal.paused.is_none() {
-            let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
-                .to_owned();
+            let why =
+                "the state directory was restored or copied; see docs/backup.md#restore-a-backup".to_owned();
             journal.pause(Some(PausedBy {
                 who: PAUSED_BY.to_owned(),
                 why,

@@ -243,7 +243,7 @@ RolledBack = "put_back",
         /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
         /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
         WouldRefuse = "would_refuse",
-        /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
+        /// The server's [facts have changed](changes.md#current-facts) since it was provisioned. With the new facts,
         /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
         /// server is affected.
         ///

@@ -135,7 +135,7 @@ named_enum! {
         /// - The repository has that version.
         Update = "update",
         /// A provider step failed. Quartermaster has undone the earlier steps, unless the server
-        /// [may rely on them](providers/steps.md#failures).
+        /// [may rely on them](providers/index.md#failures).
         ///
         /// **Fix:** Run `quartermaster host NAME` to see the provider's error, and correct its cause.
         ///

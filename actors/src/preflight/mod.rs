@@ -2,7 +2,7 @@
 //!
 //! A check repeats the decisions of a provisioning attempt on the server's snapshot. It sends nothing to the
 //! server, and runs no provider step. `preflight/forecast` runs the checks for renewal, and `quartermaster diff`
-//! for operators (docs/diff.md).
+//! for operators (docs/changes.md).
 //!
 //! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
 //! whether the server's provisioning.jwt still leads to our brokers. `rows.rs` looks servers up in the inventory for

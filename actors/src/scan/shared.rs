@@ -11,8 +11,8 @@
 //! - It has just started or reconnected, or its last scan failed. Only its own scan shows that it can hear the
 //!   servers.
 //! - It has become responsible. Running servers may be able to forge a report, so renewal never relies on one.
-//! - A scan is due, and no report follows within half an interval (5 to 60 s). Earlier releases write no report. Nor
-//!   is one written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
+//! - A scan is due, and no report follows within half an interval (5 to 60 s). No report
+//!   is written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
 //!   by a minute.
 
 use std::collections::{BTreeSet, HashSet};

@@ -1,7 +1,7 @@
 //! Why a server is not in service, as its record stores it: a kind for decisions, and a text for operators.
 //!
-//! The tracker's loops pass a [`RecordFailure`] with the event that marks a server as failed. Release 0.2.0 stores no
-//! kind and compares the texts, so the texts that it knows must never change.
+//! The tracker's loops pass a [`RecordFailure`] with the event that marks a server as failed. Records from 0.2.0 have
+//! no kind and are recognized by their texts, so those texts must never change.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const NOT_SEEN: &str =
     "not seen since its restart: check that the server is running and can reach its broker";
 
-// Instances of version 0.2.0 store no kind, and recognize these texts.
+// These texts identify the failure in a stored record that has no kind.
 const NO_ANSWER: &str = "no answer after the restart";
 const NO_RETURN: &str = "not provisioned again after `reprovision` or an upgrade";
 const PENDING: &str = "it is pending: ";

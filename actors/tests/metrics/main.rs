@@ -14,7 +14,7 @@ use quartermaster_actors::model::{AttemptError, AttemptOutcome, Counts, LinkEven
 use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Supervisor, SupervisorSettings};
 
 /// The operators' documentation.
-const PAGE: &str = include_str!("../../../docs/reference/control.md");
+const PAGE: &str = include_str!("../../../docs/reference/api.md");
 
 /// Metrics exported by a real Choria Provisioner after one host, with site `lab`.
 const PEER: &str = include_str!("../../../crates/proto/tests/vectors/choria-provisioner.metrics.txt");

@@ -28,7 +28,7 @@ const MAX_NAMED: usize = 10;
 #[command(
     after_help = "Run this on the instance's machine, as root or as the instance's user. The instance may be running \
 or stopped. The archive contains secrets, but no configuration, signing key or root key. To restore it, see \
-docs/production.md."
+docs/backup.md."
 )]
 pub struct BackupArgs {
     /// The .tar.gz file to write, or `-` for standard output. It is replaced only when the backup is complete

@@ -187,7 +187,7 @@ fn warn_of_unshared_once_steps(config: &Config, faults: &mut Faults) {
         faults.warning(
             "facts_key_file",
             what,
-            "give all instances the same key file, see docs/diff.md#stored-facts",
+            "give all instances the same key file, see docs/reference/state.md#stored-facts",
         );
     }
 }

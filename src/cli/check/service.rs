@@ -21,7 +21,7 @@ const UNIT: &str = "quartermaster.service";
 const USER: &str = "quartermaster";
 /// The PATH that systemd gives to services.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Capabilities that a unit may grant to the program (see docs/helpers.md and docs/production.md#install). Used if
+/// Capabilities that a unit may grant to the program (see docs/helpers.md and docs/install.md#from-a-package). Used if
 /// there is no unit to read them from.
 const PACKAGED_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
     .union(CapabilitySet::SETGID)

@@ -23,7 +23,7 @@ use crate::daemon::settings;
 use crate::daemon::steps::known_step;
 
 /// Help for errors in the values of a step.
-const VALUES_HELP: &str = "see docs/providers/steps.md#references for the possible values";
+const VALUES_HELP: &str = "see docs/providers/index.md#references for the possible values";
 
 /// The steps as far as they are known before any of them runs.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 //!
 //! Instances of several sites can share a broker, so the replies are grouped by the label `site` from their
 //! configurations, and `HealthSummary` judges each group. A summary only changes the exit code if `--fail-on` asks
-//! for that. docs/reference/control.md explains each value of `--fail-on`.
+//! for that. docs/reference/api.md explains each value of `--fail-on`.
 
 use std::collections::BTreeMap;
 

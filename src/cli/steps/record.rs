@@ -67,7 +67,7 @@ pub(crate) enum RecordError {
     Newer { path: PathBuf, format: u64 },
     #[error(
         "the run record {} is damaged in {}, so no step is undone: restore the file from a backup or repair \
-            it (docs/providers/steps.md)",
+            it (docs/providers/index.md)",
         path.display(),
         line_numbers(lines)
     )]

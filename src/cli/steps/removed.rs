@@ -8,7 +8,7 @@ use quartermaster_common::exit::Exit;
 
 use super::{StepsError, exit};
 
-const REWRITE: &str = "rewrite the scenario as YAML steps (docs/providers/steps.md)";
+const REWRITE: &str = "rewrite the scenario as YAML steps (docs/providers/index.md)";
 
 #[derive(Debug, Subcommand)]
 pub enum RemovedCommand {

@@ -52,7 +52,7 @@ async fn the_document_names_every_route_and_no_other() {
 
 #[test]
 fn manual_names_the_commands_without_a_route() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/development/interfaces.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/api.md");
     let page = std::fs::read_to_string(path).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
     let (_, rest) = page.split_once("has a route, except").unwrap();
     let named: BTreeSet<_> = rest.split('.').next().unwrap().split('`').skip(1).step_by(2).collect();

@@ -146,9 +146,9 @@ rotate_token() {
 }
 
 backup() {
-  manual production 'backup state.tar.gz'
+  manual backup 'backup state.tar.gz'
   eventually instances_work 3
-  manual production 'removed > removed.new'
+  manual backup 'removed > removed.new'
 }
 
 # The stolen machine keeps running, and is offered every way to new credentials.
@@ -193,16 +193,16 @@ wrong_port() {
 # All instances and all brokers lose their data. The backup is older than the theft.
 restore() {
   local name
-  for name in choria b c; do on "$name" bash -e -c "$(block production 'tar -xzf' | sed -n '2,4s/ &&$//p')"; done
+  for name in choria b c; do on "$name" bash -e -c "$(block backup 'tar -xzf' | sed -n '2,4s/ &&$//p')"; done
   for name in choria b c; do on "$name" sh -ec 'systemctl stop choria-broker; rm -r /var/lib/choria/*'; done
   for name in choria b c; do on "$name" systemctl start choria-broker; done
   power web2 start
   eventually obey client web{1..5}
 
-  manual production 'tar -xzf'
+  manual backup 'tar -xzf'
   eventually instances_work 1
-  manual production 'uninvite --all --reason restored'
-  manual production 'resume --reason restored'
+  manual backup 'uninvite --all --reason restored'
+  manual backup 'resume --reason restored'
   for name in b c; do on "$name" systemctl start quartermaster; done
   eventually instances_work 3
 

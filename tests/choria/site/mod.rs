@@ -2,6 +2,7 @@
 mod adopt;
 mod files;
 mod git;
+mod messages;
 mod networks;
 mod regions;
 mod running;

@@ -69,7 +69,7 @@ fn change_east_only(network: &mut Network) {
     has(&folder.run("quartermaster diff --select network=east"), "600");
 
     folder.replacements.extend([("row.site", "row.region".to_owned()), ("rome", "east".to_owned())]);
-    folder.run(&block("diff", "--select row.site!=rome"));
+    folder.run(&block("changes", "--select row.site!=rome"));
     has(&configuration(folder, "web2"), "registerinterval=600\n");
     assert_eq!(configuration(folder, "web1"), west);
     both_answer(network);
@@ -77,13 +77,13 @@ fn change_east_only(network: &mut Network) {
 
 /// web2 is switched off, so only the backup can tell its network.
 fn restore(network: &mut Network) {
-    network.folder.run(&block("production", "quartermaster backup"));
+    network.folder.run(&block("backup", "quartermaster backup"));
 
     network.switch_off("web2");
     network.switch_off("instance");
     network.folder.run("rm -r provisioner/state");
     network.folder.replacements.push(("/var/lib/quartermaster", "provisioner/state".to_owned()));
-    for line in block("production", "tar -xzf state.tar.gz").lines() {
+    for line in block("backup", "tar -xzf state.tar.gz").lines() {
         match unchained(line) {
             "systemctl stop quartermaster" => {}
             "systemctl start quartermaster" => network.restart_instance(),
@@ -95,7 +95,7 @@ fn restore(network: &mut Network) {
 
     network.boot("web2");
     both_answer(network);
-    network.folder.run(&block("production", "--expiry-unknown"));
+    network.folder.run(&block("backup", "--expiry-unknown"));
     both_answer(network);
 }
 

@@ -1,6 +1,7 @@
 //! Changes a site while a real server serves.
 use futures::StreamExt as _;
 
+use super::messages::pause_and_resume;
 use super::{CONFIG, Folder, fails, has, lacks};
 use crate::first_server::{broker_ports, five_commands};
 use crate::slow::admission::{ADMISSION, AdmissionNetwork};
@@ -66,6 +67,7 @@ fn operators(option: &str, collective: &str) {
     for line in &commands[1..] {
         folder.follow(line);
     }
+    pause_and_resume(&folder, if option.is_empty() { "NATS_TOKEN" } else { "NATS_CERT" });
 
     for line in block("site", "add admin").lines().take(2) {
         folder.run(line);

@@ -89,7 +89,7 @@ fn go_kit_protects_the_protocol() {
 
 /// The first block of the guide in this language.
 fn from_guide(language: &str) -> String {
-    let pages = ["docs/providers/rust.md", "docs/reference/provider-protocol.md"];
+    let pages = ["docs/providers/protocol.md", "docs/providers/writing.md"];
     let guide = pages.map(|page| fs::read_to_string(repository().join(page)).unwrap()).concat();
     guide.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0.to_owned()
 }

@@ -14,9 +14,9 @@ use crate::support::{BrokerOptions, eventually};
 const NAME: &str = "prov1.example.net";
 const WARNING: &str = "everybody who can reach the broker can control this instance";
 
-/// The broker configuration from docs/reference/control.md.
+/// The broker configuration from docs/reference/api.md.
 pub fn documented() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/control.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/api.md");
     let page = std::fs::read_to_string(page).unwrap();
     let block = page.split("```").find(|block| block.contains("authorization {")).unwrap();
     block.to_owned()

@@ -18,7 +18,7 @@ async fn a_broker_that_restarts_again_and_again_loses_no_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_freezes_is_left_for_the_other_one_each_time() {
     // A frozen broker delivers its messages late. This test uses no keys: if another broker freezes, the late reply to a key
-    // request may be lost, and nobody notices that the server has a new key (see docs/reference/failures.md).
+    // request may be lost, and nobody notices that the server has a new key (see docs/reference/state.md).
     let (first, second) = (free_port(), free_port());
     let options = |own, other| BrokerOptions::new().extra("max_pending: 256MB").cluster(own, &[other]);
     let brokers = vec![options(first, second), options(second, first)];

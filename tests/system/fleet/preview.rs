@@ -140,7 +140,7 @@ async fn shorter_validity_outdates_until_reprovisioned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn one_region_changes_first_as_documented() {
-    let page = fs::read_to_string(repository().join("docs/diff.md")).unwrap();
+    let page = fs::read_to_string(repository().join("docs/changes.md")).unwrap();
     let section = page.split_once("## Change one region first").unwrap().1;
     let blocks: Vec<_> = section.split("```").skip(1).step_by(2).collect();
     let rules = |first: &str| format!("lookup: {{file: hosts.csv}}\nrules:{first}  - names: ['*']\n");

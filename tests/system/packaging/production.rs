@@ -1,5 +1,5 @@
-//! Follows docs/production.md under systemd, with the package and a real Choria broker and server. Also
-//! compares the ports and alerts that it names with the real ones.
+//! Follows docs/production.md and docs/backup.md under systemd, with the package and a real Choria broker and
+//! server. Also compares the ports and alerts that the guide names with the real ones.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,6 +13,7 @@ use super::shipped::{BINARY, package, run, text_of};
 use crate::support::free_port;
 
 const GUIDE: &str = include_str!("../../../docs/production.md");
+const BACKUP_GUIDE: &str = include_str!("../../../docs/backup.md");
 const ALERTS: &str = include_str!("../../../monitoring/alerts.yaml");
 
 /// The functions of `production.sh`.
@@ -88,13 +89,13 @@ fn guide_works_as_printed_slow() {
     }
 
     let followed = restore_onto_empty_machine(&machine, &ports) + &machine.must("cat /srv/followed");
-    let followed: BTreeSet<_> = followed.lines().filter(|line| line.starts_with("production ")).collect();
+    let followed: BTreeSet<_> = followed.lines().collect();
 
     // `tests/choria/backup.rs` restores a cluster.
-    let (single_instance, _) = GUIDE.split_once("### Restore a cluster").unwrap();
+    let (single_instance, _) = BACKUP_GUIDE.split_once("### Restore a cluster").unwrap();
     assert_eq!(
         followed.len(),
-        single_instance.matches("```sh\n").count(),
+        [GUIDE, single_instance].concat().matches("```sh\n").count(),
         "a block of the guide was not run"
     );
 

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Follows docs/production.md on one machine, which is also the server web1, and then on an empty one that
-# replaces its broker and instance. Each function is a step.
+# Follows docs/production.md and docs/backup.md on one machine, which is also the server web1, and then on an empty
+# one that replaces its broker and instance. Each function is a step.
 # The caller sets CHORIA to Choria's program, and BROKER and WEB to free ports.
 set -eux
 
@@ -12,12 +12,12 @@ eventually() {
   done
 }
 
-# follow PAGE WORDS [N]: runs the first or Nth `sh` block of a page that has these words, and keeps its output under them.
+# follow PAGE WORDS: runs the first `sh` block of a page that has these words, and keeps its output under them.
 follow() {
   local block
-  block=$(awk -v words="$2" -v nth="${3:-1}" '
+  block=$(awk -v words="$2" '
     $0 == "```sh" { text = ""; inside = 1; next }
-    $0 == "```" && inside && index(text, words) && --nth == 0 { printf "%s", text; exit }
+    $0 == "```" && inside && index(text, words) { printf "%s", text; exit }
     $0 == "```" { inside = 0 }
     inside { text = text $0 "\n" }
   ' "/srv/docs/$1.md")
@@ -89,7 +89,7 @@ set_up_alerts() {
 back_up() {
   local process
   process=$(systemctl show quartermaster --value --property=MainPID)
-  follow production 'backup state.tar.gz'
+  follow backup 'backup state.tar.gz'
   test "$(systemctl show quartermaster --value --property=MainPID)" = "$process"
   test "$(stat -c '%U %a' state.tar.gz)" = 'root 600'
   test -z "$(find /var/lib/quartermaster/ ! -user quartermaster)"
@@ -100,7 +100,7 @@ back_up() {
   if setpriv --reuid 65534 --regid 65534 --clear-groups quartermaster backup - >/srv/piped; then return 1; fi
   test ! -s /srv/piped
 
-  follow production 'removed > removed.new'
+  follow backup 'removed > removed.new'
   eventually is_good
 }
 
@@ -121,18 +121,18 @@ rotate_signer() {
 }
 
 back_up_keys() {
-  follow production keys.new
+  follow backup keys.new
   test "$(stat -c %a keys.tar.gz)" = 600
   mv offline /srv/safe
 }
 
 restore() {
-  follow production 'tar -xzf'
+  follow backup 'tar -xzf'
   eventually quartermaster status
   quartermaster host web1.example.net | grep 'is bound to the host key'
-  follow production uninvite
+  follow backup uninvite
   eventually has_counted_servers
-  follow production --expiry-unknown
+  follow backup --expiry-unknown
   eventually is_good
   quartermaster host web1.example.net | grep 'is bound to the host key'
 }
@@ -145,19 +145,19 @@ prepare_replacement() {
 
   cd /opt/brought
   rmdir /srv/site
-  follow production 'tar -xzPf'
+  follow backup 'tar -xzPf'
   cd "$(tar -tzPf keys.tar.gz | head -n 1)"
   for name in offline state.tar.gz removed.txt; do test ! -e "$name"; done
   cp /opt/brought/{state.tar.gz,removed.txt} .
 
-  follow production 'systemctl enable choria-broker' 2
+  follow backup 'systemctl enable choria-broker'
   eventually broker_listens
-  follow production 'check --connect' 2
+  follow backup 'check --connect'
   test "$(systemctl is-active quartermaster)" = inactive
 }
 
 finish_replacement() {
-  follow production 'systemctl enable quartermaster'
+  follow backup 'systemctl enable quartermaster'
   systemctl is-enabled quartermaster
   systemctl is-enabled choria-broker
   grep -P '^web1.example.net\tserving' '/srv/printed/systemctl enable quartermaster'

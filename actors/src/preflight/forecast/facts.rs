@@ -415,7 +415,7 @@ impl Forecaster {
                 LastFetch::NoAnswer => "it did not answer the request for its current facts",
                 LastFetch::OtherFiles => {
                     "its `plugin.yaml` lists fact files that it doesn't read in provisioning mode; see \
-                     docs/diff.md#current-facts"
+                     docs/changes.md#current-facts"
                 }
                 LastFetch::Answered | LastFetch::Unavailable => {
                     "its current facts could not be read; see docs/policies.md#let-quartermaster-read-facts"

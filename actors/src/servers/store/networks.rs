@@ -145,8 +145,7 @@ impl ServerStore {
 
     /// Updates a record's network according to this instance's `fleet.networks`.
     ///
-    /// Releases up to 0.5.0 drop the network when they write a record, but keep its snapshot, whose broker addresses
-    /// restore it.
+    /// A stored record may lack its network. The broker addresses in its snapshot then restore it.
     pub(super) fn with_current_network(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         let directory = &self.settings.directory;
         let sent = || {

@@ -5,7 +5,7 @@
 //! ones. Facts are only used if the key in the snapshot decrypts them, which shows that they belong to it.
 //!
 //! While a server is being reprovisioned and may be rolled back, its facts are *inside* the snapshot in its record.
-//! The rollback then depends on no other stored value, and instances of earlier releases can carry it out.
+//! The rollback then depends on no other stored value.
 
 use std::ops::Bound;
 use std::sync::Arc;

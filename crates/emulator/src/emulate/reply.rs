@@ -29,8 +29,7 @@ const FILLER_SIZE: usize = 400 * 1024;
 const NESTING_DEPTH: usize = 100_000;
 const DAY: i64 = 86_400;
 
-/// A wrong reply. `--fault` takes the name in snake case; the comment is the description in
-/// docs/benchmarks.md.
+/// A wrong reply. `--fault` takes the name in snake case, and docs/benchmarks.md lists the names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Malformation {

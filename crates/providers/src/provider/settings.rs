@@ -184,7 +184,7 @@ impl SettingType for ValueForm {
     const KIND: &'static str = "`standard`";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let fix = "make the provider follow docs/reference/provider-protocol.md, and remove this setting; \
+        let fix = "make the provider follow docs/providers/protocol.md, and remove this setting; \
             `any_encoding: plain` still sends values of type `any` as plain JSON";
         read_word(key, node, faults, &[("standard", Self::Standard)], ("legacy", fix))
     }

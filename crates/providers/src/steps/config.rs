@@ -35,7 +35,7 @@ section! {
         provider: String = String::new(), example "NAME";
         /// The provider action to run. Required.
         action: String = String::new(), example "record_create";
-        /// Attributes of the action, see docs/providers/steps.md#references.
+        /// Attributes of the action, see docs/providers/index.md#references.
         attrs: Members = Members::new(), example "{zone: example.net, name: '${server.identity}'}";
         /// `true`, `false` or an expression in `${…}`. The step is skipped if it is false. Default: true.
         when: Option<Value> = None, example r#"'${server.facts.os == "linux"}'"#;
@@ -49,7 +49,7 @@ section! {
         /// effect.
         tries: u32 = 1, in 1..=100;
         /// `fail` fails the provisioning attempt, and `ignore` logs the failure and continues. See
-        /// docs/providers/steps.md#failures.
+        /// docs/providers/index.md#failures.
         on_failure: OnFailure = OnFailure::Fail;
         /// Skip the step for a server that has already been in service, as during renewal.
         once: bool = false;

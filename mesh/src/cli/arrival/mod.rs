@@ -283,8 +283,8 @@ pub(super) async fn wait_for_secrets(
 }
 
 /// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states
-/// are only a warning, because the next command may set what a module waits for, and scripts for version
-/// 0.2.0 expect success while a machine is offline.
+/// are only a warning, because the next command may set what a module waits for, and existing scripts
+/// expect success while a machine is offline.
 async fn wait_until_settled(
     operator: &Operator,
     nodes: &BTreeSet<String>,

@@ -81,7 +81,10 @@ mod tests {
                 "set `a` (docs/mesh/index.md#terms)",
                 format!("set <code>a</code> ({})", link("docs/mesh/index.md#terms")),
             ),
-            ("docs/site.md, docs/diff.md", format!("{}, {}", link("docs/site.md"), link("docs/diff.md"))),
+            (
+                "docs/site.md, docs/changes.md",
+                format!("{}, {}", link("docs/site.md"), link("docs/changes.md")),
+            ),
             ("docs/site.md#\"><b>", format!("{}&quot;&gt;&lt;b&gt;", link("docs/site.md#"))),
             (missing, missing.to_owned()),
             ("/srv/docs/rules.md", "/srv/docs/rules.md".to_owned()),
