@@ -11,7 +11,7 @@ use std::time::Duration;
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, ServerDetails};
 use quartermaster_actors::model::{
     AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, PreflightReason, PreflightResult,
-    RenewalCondition,
+    RESET_SERVER, RenewalCondition,
 };
 use quartermaster_actors::renewal::WaitingRequest;
 use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
@@ -590,8 +590,8 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
         Some(HostState::Provisioning) => format!("{name} is already being provisioned"),
         Some(HostState::Unconfirmed) => {
             format!(
-                "{name} is queued for a new attempt, but has not answered since its restart. The attempt needs it in \
-                 provisioning mode: if it is locked out, delete its server.conf and restart Choria on it"
+                "retry queued, but {name} has not answered since its restart, and a retry only reaches a server in \
+                 provisioning mode. To put it into that mode, log in to it, {RESET_SERVER}"
             )
         }
         _ => format!("{name} is queued for a new attempt"),

@@ -75,8 +75,12 @@ pub(super) async fn pause(
         _ if !changed => "already paused for this reason".to_owned(),
         0 => "provisioning and renewal paused, with no attempt in progress".to_owned(),
         attempts => format!(
-            "provisioning and renewal paused; {} at the next safe point",
-            counted(attempts, "attempt in progress stops", "attempts in progress stop")
+            "provisioning and renewal paused; {}",
+            counted(
+                attempts,
+                "attempt in progress stops, unless its server already has the new configuration",
+                "attempts in progress stop, unless their servers already have the new configuration"
+            )
         ),
     };
     Ok(ChangeEffect { warning, ..changed.into() }
@@ -129,10 +133,15 @@ fn describe_resume(resumed: Resumed, waiting: usize) -> String {
     }
 
     if ended_pause {
-        parts.extend(count(waiting, "server was waiting", "servers were waiting"));
+        parts.extend(count(
+            waiting,
+            "server was waiting and can now be provisioned",
+            "servers were waiting and can now be provisioned",
+        ));
     }
     if is_stopped {
-        parts.push("renewal is still stopped by the failure limit: see `quartermaster status`".to_owned());
+        parts.push("renewal is still stopped, because too many servers failed after reprovisioning. That ends by itself once \
+             they are repaired; to continue without them, run `quartermaster resume --reason REASON` a second time".to_owned());
     } else {
         parts.extend(count(requests, "reprovision request is queued", "reprovision requests are queued"));
     }

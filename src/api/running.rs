@@ -199,9 +199,10 @@ pub(super) async fn reprovision(
         leave_out_uncompared(&api, &scope, &mut receipt);
     }
 
-    let warning = reprovision_warning(&receipt, unknown, without_preflight, lacks_fleet_scan).or_else(|| {
-        narrowed.is_some_and(BTreeSet::is_empty).then(|| "no server matches the selectors".to_owned())
-    });
+    let warning =
+        reprovision_warning(&receipt, force, unknown, without_preflight, lacks_fleet_scan).or_else(|| {
+            narrowed.is_some_and(BTreeSet::is_empty).then(|| "no server matches the selectors".to_owned())
+        });
     let unreadable_rows = selected.as_ref().and_then(UnreadableRows::of);
     // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
     // stored too.
@@ -275,11 +276,19 @@ async fn select_outdated(
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
 fn reprovision_warning(
     receipt: &ReprovisionReceipt,
+    is_forced: bool,
     unknown: usize,
     without_preflight: usize,
     lacks_fleet_scan: bool,
 ) -> Option<String> {
     let mut warnings = Vec::new();
+    let failing = receipt.count_failed_checks().min(receipt.plan.hosts);
+    if is_forced && failing > 0 {
+        warnings.push(format!(
+            "--force overrides the check that predicts a failure for {}, which may not come back",
+            servers(failing)
+        ));
+    }
     if lacks_fleet_scan {
         let warning = "the first fleet scan has not finished, so some servers may be missed: run this \
                        command again later";

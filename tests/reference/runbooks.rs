@@ -10,17 +10,15 @@ use super::check_file;
 
 const REASONS: &str = "# Why a server needs attention
 
-`quartermaster status` and the web UI group servers by the reasons below. Each runbook says what happened and
-how to fix it. `quartermaster host NAME` shows all provisioning attempts of one server.
+`quartermaster status` and the web UI group servers by these reasons. `quartermaster host NAME` shows one
+server's attempts and errors.
 
-Failed servers are retried with exponential backoff. After you have fixed the cause, you can retry all servers
-with one reason at once, for example with `quartermaster retry --cause helper --reason TEXT`. `--cause` selects
-a reason from this page, also for `hosts` and `forget`. `--reason` is your comment for the audit log.
+Failed servers are retried with exponential backoff. To retry all with one reason now, run for example
+`quartermaster retry --cause helper --reason TEXT`. `--cause` also works for `hosts` and `forget`.
 
-The reasons from [broker_silent](#broker_silent) on concern the renewal of servers that are in service. They
-come from preflight checks, and `quartermaster diff` lists the affected servers. A server that fails its
-preflight check stays in service, and is renewed once the cause is fixed. Quartermaster can't detect every
-repair that you make on the server itself, so some of these runbooks end with `reprovision --force`.
+The reasons from [broker_silent](#broker_silent) on come from preflight checks, which `quartermaster diff` lists.
+These servers stay in service, and are renewed once the cause is fixed. Where Quartermaster can't detect a repair,
+the fix ends with `reprovision --force`.
 
 Restart Quartermaster after you change a setting. The rules, their lookup table and the signing keys are
 reloaded automatically.

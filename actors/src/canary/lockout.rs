@@ -46,6 +46,20 @@ impl RescueCause {
             }
         }
     }
+
+    /// Like [`Self::note`], once the server is in service again.
+    pub(crate) const fn recovery_note(self) -> &'static str {
+        match self {
+            Self::Configuration => {
+                "recovered, no action needed: the server stopped answering after an earlier configuration, then \
+                 reappeared in provisioning mode and was provisioned again"
+            }
+            Self::Expired => {
+                "recovered, no action needed: the server's credentials had expired, then it reappeared in \
+                 provisioning mode and was provisioned again"
+            }
+        }
+    }
 }
 
 /// The rescue that has led to a provisioning.

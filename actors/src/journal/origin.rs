@@ -19,7 +19,6 @@ use crate::model::PausedBy;
 
 pub const RESTORED_FILE: &str = "restored";
 pub const MOVED_FILE: &str = "moved";
-const PAUSED_BY: &str = "quartermaster";
 
 /// This and the following are keys among the journal's values. The times are Unix milliseconds.
 const STAMP_KEY: &str = "origin.file";
@@ -46,7 +45,12 @@ impl JournalHandle {
                     .to_owned();
                 let since = at_ms / 1000;
                 journal.set_value(DAMAGE_PAUSE.to_owned(), Some(since.to_string()));
-                journal.pause(Some(PausedBy { who: PAUSED_BY.to_owned(), why, since, automatic: false }));
+                journal.pause(Some(PausedBy {
+                    who: PausedBy::JOURNAL.to_owned(),
+                    why,
+                    since,
+                    automatic: false,
+                }));
             }
         });
     }
@@ -54,7 +58,7 @@ impl JournalHandle {
     /// Whether the present pause is the one that [`Self::pause_if_damaged`] has begun.
     pub(crate) fn is_paused_for_damage(&self) -> bool {
         let since = self.values::<i64>(DAMAGE_PAUSE).pop().map(|(_, since)| since);
-        self.paused().is_some_and(|pause| pause.who == PAUSED_BY && Some(pause.since) == since)
+        self.paused().is_some_and(|pause| pause.who == PausedBy::JOURNAL && Some(pause.since) == since)
     }
 }
 
@@ -123,10 +127,9 @@ pub(super) fn pause_if_restored(
         journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
 
         if journal.paused.is_none() {
-            let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
-                .to_owned();
+            let why = "the state directory was restored or copied".to_owned();
             journal.pause(Some(PausedBy {
-                who: PAUSED_BY.to_owned(),
+                who: PausedBy::JOURNAL.to_owned(),
                 why,
                 since: now_ms / 1000,
                 // Like an operator's pause. `automatic` is for the pause after too many servers did not come back.

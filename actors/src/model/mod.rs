@@ -40,8 +40,8 @@ pub use preflight::{
     PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RecordedAttention, RenewalForecast,
     detail_for, policy_warnings, unmet_conditions_of,
 };
-pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
+pub use reason::{FailureReason, RESET_SERVER};
 pub use result::AttemptResult;
 pub use selector::{InvalidSelector, SelectedServers, SelectionError, Selector, SelectorKey, Selectors};
 pub use shutdowns::{HostShutdown, RecentShutdowns};

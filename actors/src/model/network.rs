@@ -353,7 +353,7 @@ impl NetworkDirectory {
         if let Some(brokers) = self.place(settings).undeclared_brokers {
             return Some(format!(
                 "no configured network has the broker {brokers}, so Quartermaster can only confirm that the server \
-                 is in service if the fleet connection reaches the same network; {}",
+                 is in service if the fleet connection reaches the same network. If that address is right, {}",
                 how_to_declare(&brokers)
             ));
         }
@@ -378,7 +378,7 @@ pub(crate) enum Departure {
         "the server would move to the network `{0}`, which is not monitored; if that is intended, use `reprovision --force`"
     )]
     Unmonitored(NetworkName),
-    #[error("the new configuration names an unknown broker, {}; {}", .0, how_to_declare(.0))]
+    #[error("the new configuration names an unknown broker, {} (if that address is right, {})", .0, how_to_declare(.0))]
     UnknownBrokers(String),
     #[error(
         "no confirmed server finds its brokers through the SRV domain {domain}; correct `{SRV_DOMAIN}` if it is wrong, or \
@@ -397,11 +397,11 @@ pub(crate) fn share_a_broker(one: &str, other: &str) -> bool {
     addresses(one).any(|address| addresses(other).any(|known| known == address))
 }
 
-/// The fix for a configuration with these undeclared brokers.
+/// The fix for undeclared brokers whose addresses are right. It continues a sentence.
 pub fn how_to_declare(brokers: &str) -> String {
     format!(
-        "correct the address if it is wrong, set `fleet.networks.NAME.server: {brokers}` if it belongs to another \
-         network, or add it to `fleet.server` if it belongs to the default network"
+        "add it to Quartermaster's setting `fleet.server`, or for a separate Choria network, set \
+         `fleet.networks.NAME.server: {brokers}`"
     )
 }
 

@@ -18,3 +18,8 @@ pub struct PausedBy {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
 }
+
+impl PausedBy {
+    /// The name under which an instance pauses itself after it has found its journal restored or damaged.
+    pub const JOURNAL: &str = "quartermaster";
+}

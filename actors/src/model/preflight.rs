@@ -45,226 +45,174 @@ named_enum! {
     #[serde(rename_all = "snake_case")]
     #[schema(as = RehearsalReason)]
 pub enum PreflightReason {
-        /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
-        /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
-        /// back.
+        /// No broker in the server's provisioning.jwt answers, although one did before. The server might not come
+        /// back from reprovisioning.
         ///
-        /// **Likely cause:** The broker is down, or this instance can't reach it.
-        ///
-        /// **Fix:** Start the broker, or restore connectivity to it. Renewal then continues automatically.
+        /// **Fix:** Start the broker, or make it reachable from this instance.
         BrokerSilent = "broker_silent",
-        /// The helper failed in a [dry run](helpers.md#dry-runs) for this server. The message includes the
-        /// helper's error.
+        /// The helper failed in a [dry run](helpers.md#dry-runs) for this server.
         ///
-        /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
-        /// the helper. With `--real` instead, that command makes a real run, with all side effects. If only the dry
-        /// run fails, correct how the helper handles `dry_run`.
+        /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct the
+        /// helper. If `--real` works instead (with all side effects), correct how it handles `dry_run`.
         HelperFails = "helper_fails",
-        /// The rules read the server's admission labels, but Quartermaster no longer has them.
+        /// The rules read the server's admission labels, which Quartermaster has lost, for example with its disk.
         ///
-        /// **Likely cause:** Quartermaster has lost its state, for example in a disk failure.
-        ///
-        /// **Fix:** Restore the labels with
-        /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To reprovision the server
-        /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
+        /// **Fix:** Restore them with `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To
+        /// do without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
         LabelsUnknown = "labels_unknown",
-        /// The inventory lookup failed, so Quartermaster can't tell which configuration the server would get.
+        /// The inventory lookup failed, so the server's new configuration is unknown. While the inventory is only
+        /// [rate-limiting](inventories.md#quotas-and-outages), `status` counts the server as not checked yet.
         ///
-        /// **Likely cause:** The inventory service is unreachable, is rate-limiting requests, or returns an
-        /// unusable response.
-        ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and repair the inventory.
-        /// The lookup is retried automatically, or at once if you run `quartermaster diff NAME`.
-        ///
-        /// While the inventory is only [rate-limiting](inventories.md#quotas-and-outages), `status` counts the
-        /// server as not checked yet.
+        /// **Fix:** See the error with `quartermaster helper test --identity NAME`, and repair the inventory. The
+        /// lookup is retried automatically, or at once by `quartermaster diff NAME`.
         LookupFailed = "lookup_failed",
         /// A step that runs at every renewal needs a provider that can't be started.
         ///
-        /// **Likely cause:** The provider's executable is missing or broken, or an upgrade has changed its
-        /// schema.
+        /// **Likely cause:** Its executable is missing or broken, or its schema has changed.
         ///
-        /// **Fix:** Run `quartermaster check` to see the error. Repair the provider, or reinstall its previous
-        /// version. Quartermaster starts the provider again within ten minutes, or when you restart
-        /// Quartermaster. If the schema change was intended, that restart is required.
+        /// **Fix:** See the error with `quartermaster check`, and repair or downgrade the provider. It is started
+        /// again within ten minutes. After an intended schema change, restart Quartermaster.
         ProviderDown = "provider_down",
-        /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback) to its
-        /// previous configuration. It is in service, but its credentials were not extended.
+        /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback). It is in service,
+        /// but its credentials were not extended.
         ///
-        /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
-        /// usable configuration. `quartermaster host NAME` shows the cause.
-        ///
-        /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
-        /// the next automatic attempt.
+        /// **Fix:** Correct the cause that `quartermaster host NAME` shows. Then wait for the next attempt, or run
+        /// `quartermaster reprovision NAME --reason corrected`.
         #[serde(rename = "put_back")]
 RolledBack = "put_back",
-        /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
-        /// in provisioning mode. This is based on the file that the server presented when it was last
-        /// provisioned.
+        /// The provisioning.jwt that the server last presented expires before its renewal, or `jwt_verify_cert` no
+        /// longer verifies it. The server would be stuck in provisioning mode.
         ///
-        /// **Likely cause:** The provisioning.jwt expires before the renewal is due, or `jwt_verify_cert` no
-        /// longer verifies it.
-        ///
-        /// **Fix:** If `jwt_verify_cert` was changed by mistake, revert it. Otherwise, replace provisioning.jwt
-        /// on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+        /// **Fix:** Revert a mistaken change of `jwt_verify_cert`. Otherwise, replace the file on the server, and run
+        /// `quartermaster reprovision NAME --force --reason replaced`.
         ProvisioningJwt = "provisioning_jwt",
-        /// None of the addresses in the server's provisioning.jwt leads to a broker that Quartermaster uses. When
-        /// a server is reprovisioned, it connects to those addresses and not to the ones in its configuration, so
-        /// it would not come back.
+        /// No address in the server's provisioning.jwt leads to a broker that Quartermaster uses, so the server would
+        /// not come back from reprovisioning.
         ///
         /// **Likely cause:** The broker has moved, or its DNS record was removed.
         ///
-        /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace
-        /// provisioning.jwt on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+        /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace the file on
+        /// the server, and run `quartermaster reprovision NAME --force --reason replaced`.
         BrokerGone = "broker_gone",
-        /// The server would refuse a reprovision request, because the setting `token` differs from the token in
-        /// its provisioning.jwt.
+        /// The server would refuse a reprovision request, because the setting `token` differs from the token in its
+        /// provisioning.jwt. [`rotate token`](rotation.md#the-provisioning-token) avoids this.
         ///
-        /// **Likely cause:** `token` was changed after the server was provisioned.
-        /// [`rotate token`](rotation.md#the-provisioning-token) replaces the token without causing this problem.
-        ///
-        /// **Fix:** Revert `token`, or add the old value as `previous_token`, and restart Quartermaster.
-        ///
-        /// To use only the new token, replace provisioning.jwt on each server and restart Choria on it. Then run
-        /// `quartermaster reprovision NAME --force --reason replaced`.
+        /// **Fix:** Revert `token`, or add the old value as `previous_token`. Or replace provisioning.jwt on each
+        /// server, restart Choria, and run `quartermaster reprovision NAME --force --reason replaced`.
         OtherToken = "other_token",
-        /// The server would refuse a reprovision request, because the policy that it was sent does not allow
-        /// `reprovision` for the client identity of the fleet connection (section `fleet`).
+        /// The policy that the server was sent does not allow `reprovision` for the client identity of the fleet
+        /// connection (section `fleet`).
         ///
-        /// **Fix:** Choose the case that applies:
+        /// **Fix:**
         ///
-        /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
-        ///   another instance still has that name, it can
-        ///   [roll out a policy for the new one](clusters.md#instances-with-different-caller-ids).
-        /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
-        ///   Create that token again with `--agents choria_provision.reprovision`, as
-        ///   [when migrating](switching.md#3-connect-to-running-servers).
-        /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
+        /// - **If the identity has changed**, give Quartermaster credentials with the previous name. An instance that
+        ///   still has them can [roll out a new policy](clusters.md#instances-with-different-caller-ids).
+        /// - **With `rpcauthprovider = aaasvc`**, create the client's token again with
+        ///   `--agents choria_provision.reprovision`, as [when migrating](switching.md#3-connect-to-running-servers).
+        /// - **If the policy is wrong**, correct `choria_provision.policy` in the rules or the helper, and on the
         ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
         CallerDenied = "caller_denied",
-        /// The server refused its last reprovision request. The message includes the server's error.
+        /// The server refused its last reprovision request.
         ///
-        /// **Likely cause:** Somebody changed provisioning.jwt or the action policy on the server.
+        /// **Likely cause:** Its provisioning.jwt or action policy was changed.
         ///
-        /// **Fix:** Correct that file, and restart Choria on the server. Then run
-        /// `quartermaster reprovision NAME --reason corrected`.
+        /// **Fix:** Correct that file, restart Choria, and run `quartermaster reprovision NAME --reason corrected`.
         CallRefused = "call_refused",
-        /// The running machine would not be admitted if it were reprovisioned, so it would stay `pending` and out
-        /// of service.
+        /// The running machine would not be admitted again, so it would stay `pending`.
         ///
-        /// **Likely cause:** The server's name is now bound to a different SSH host key.
-        /// `quartermaster host NAME` shows that key.
+        /// **Likely cause:** Its name is now bound to a different SSH host key.
         ///
-        /// **Fix:** If the running machine is the right one, read its key there with
-        /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`. Then run
+        /// **Fix:** If the machine is the right one, read its key with
+        /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`, and run
         /// `quartermaster accept NAME --key KEY --reason checked`.
         NotAdmitted = "not_admitted",
         /// Certificates may no longer be issued for the server's name.
         ///
-        /// **Fix:** Change the setting that the message names: `certificates.names`, `cert_deny_list` or
-        /// `allow_reserved_names`. If the message names the CA's name constraints, or Vault has refused a test
-        /// certificate, [allow the name in the CA or in Vault](certificates.md).
+        /// **Fix:** As the message says, change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or
+        /// [allow the name in the CA or in Vault](certificates.md).
         NameRefused = "name_refused",
-        /// A rule can't be evaluated for this server, so the rules produce no configuration.
+        /// A rule can't be evaluated for this server.
         ///
-        /// **Likely cause:** The rule reads a fact, or a column of the lookup table, that is missing.
+        /// **Likely cause:** It reads a missing fact or column.
         ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and correct the rules or
-        /// their lookup table.
+        /// **Fix:** See the error with `quartermaster helper test --identity NAME`, and correct the rules or their
+        /// lookup table.
         RulesFail = "rules_fail",
-        /// The rules or the helper would defer the server, so it would wait in provisioning mode, out of service.
+        /// The rules or the helper would defer the server, so it would wait out of service.
         ///
-        /// **Likely cause:** The server's row is missing from the lookup table.
+        /// **Likely cause:** Its row is missing from the lookup table.
         ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME` to see which rule matches, and correct the
-        /// rules or their lookup table.
+        /// **Fix:** See which rule matches with `quartermaster helper test --identity NAME`, and correct the rules or
+        /// the table.
         WouldDefer = "would_defer",
-        /// The rules or the helper now produce an unusable configuration for this server. Either the server would
-        /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
+        /// With its new configuration, the server would not come into service, or Quartermaster could no longer reach
+        /// or reprovision it.
         ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
-        /// their lookup table or the helper. If the message names a broker address that is right,
-        /// [declare it](networks.md). If you intend to move the server out of Quartermaster's reach, run
+        /// **Fix:** Correct the problem that `quartermaster helper test --identity NAME` shows. If it names a broker
+        /// address that is right, [declare it](networks.md). To move the server out of reach on purpose, run
         /// `quartermaster reprovision NAME --force --reason moved`.
         ReplyUnfit = "reply_unfit",
-        /// Quartermaster can't issue tokens or certificates at the moment.
+        /// Quartermaster can't issue tokens or certificates.
         ///
-        /// **Likely cause:** The signing token or the CA has expired, a key can't be read, Vault refuses the
-        /// request, or the broker would reject certificates from this CA.
+        /// **Likely cause:** The signing token or the CA has expired, a key is unreadable, Vault refuses, or the
+        /// broker would reject this CA.
         ///
-        /// **Fix:** Run `quartermaster check --connect` to see the cause. Replace the file that it names, or
-        /// restore access to Vault.
+        /// **Fix:** Run `quartermaster check --connect`. Replace the file that it names, or restore access to Vault.
         CannotSign = "cannot_sign",
-        /// Quartermaster has no readable facts for this server, so the preflight check is inconclusive. This is
-        /// not a failure. Such servers are renewed one at a time, and their facts are stored then.
+        /// Quartermaster has no readable facts for this server. This is not a failure: such servers are renewed one
+        /// at a time, which stores their facts.
         ///
-        /// **Fix:** Choose the case that applies:
+        /// **Likely cause:** An earlier release or another provisioner configured the server.
         ///
-        /// - **An earlier release or another provisioner configured the server.** Wait for its renewal, or run
-        ///   `quartermaster reprovision NAME --reason check`.
-        /// - **The facts exceed the limit** of 36 KiB compressed or 1 MiB uncompressed, which
-        ///   `quartermaster diff NAME` reports. Reduce them first, because reprovisioning alone changes nothing.
-        /// - **Only some instances of a cluster report this reason.** Give all instances the same
-        ///   `facts_key_file`.
+        /// **Fix:** Wait, or run `quartermaster reprovision NAME --reason check`. If `quartermaster diff NAME`
+        /// reports that the facts exceed the limit (36 KiB compressed, 1 MiB uncompressed), reduce them first. If
+        /// only some instances report this reason, give all the same `facts_key_file`.
         FactsUnknown = "facts_unknown",
-        /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers.
-        /// This is not a failure, and such servers are renewed one at a time.
+        /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers. This
+        /// is not a failure: such servers are renewed one at a time.
         ///
-        /// **Likely cause:** The server uses different DNS names or networks than Quartermaster does.
+        /// **Likely cause:** The server uses different DNS names or networks than Quartermaster.
         ///
-        /// **Fix:** Check on the server that it can reach one of these addresses. To test that by reprovisioning
-        /// it, run `quartermaster reprovision NAME --reason check`.
+        /// **Fix:** Check that the server can reach one of these addresses, or test that with
+        /// `quartermaster reprovision NAME --reason check`.
         RouteUnknown = "route_unknown",
-        /// The preflight check did not run the helper, so the server's new configuration is unknown. All other
-        /// checks have passed, and this is not a failure.
+        /// The helper may have side effects, so it was not run, and the server's new configuration is unknown. This
+        /// is not a failure, and all other checks have passed.
         ///
-        /// **Likely cause:** A helper may have side effects, so preflight checks only run it if you
-        /// [allow dry runs](helpers.md#dry-runs). A provider that acts as the helper must also declare the
-        /// attribute `dry_run`.
-        ///
-        /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
-        /// command runs the helper with the server's input.
+        /// **Fix:** [Allow dry runs](helpers.md#dry-runs); a provider that acts as the helper must also declare the
+        /// attribute `dry_run`. Or test one server with `quartermaster helper test --identity NAME`.
         HelperDecides = "helper_decides",
-        /// The input of a provider step that runs at every renewal can't be evaluated for this server.
+        /// The input of a provider step can't be evaluated for this server's renewal.
         ///
-        /// **Likely cause:** The step reads a missing fact or column, or the outputs of a `once` step, which
-        /// renewals skip.
+        /// **Likely cause:** It reads a missing fact or column, or the outputs of a `once` step, which renewals skip.
         ///
-        /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
-        /// verify the result with `quartermaster diff NAME`.
+        /// **Fix:** Correct the step, for example with `try` or `once: true`. Restart Quartermaster, and run
+        /// `quartermaster diff NAME`.
         StepFails = "step_fails",
-        /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would probably
-        /// refuse a reprovision request too. Quartermaster still tries to renew it.
+        /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would
+        /// probably refuse a reprovision request. Quartermaster still tries to renew it.
         ///
-        /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
-        /// policy.
-        ///
-        /// **Fix:** Allow `reprovision` in that policy for the client identity of the fleet connection (section
-        /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
-        /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
+        /// **Fix:** Choria's log names the action policy. In it, allow `reprovision` for the fleet connection's
+        /// client identity. With `rpcauthprovider = aaasvc`, create that client's token with
+        /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME`.
         WouldRefuse = "would_refuse",
-        /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
-        /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
-        /// server is affected.
+        /// With the server's [changed facts](diff.md#current-facts), the rules or the helper produce no usable
+        /// configuration, or would shut it down.
         ///
-        /// **Fix:** Correct the server's facts, or change the rules or the helper to accept them. Renewal then
-        /// continues automatically, and `quartermaster diff NAME` checks the server again at once. To reprovision
-        /// it regardless, run `quartermaster reprovision NAME --force --reason facts`.
+        /// **Fix:** Correct the facts, the rules or the helper, and check with `quartermaster diff NAME`. To proceed
+        /// regardless, run `quartermaster reprovision NAME --force --reason facts`.
         FactsChanged = "facts_changed",
-        /// Several running machines answer to the server's name. All of them would accept the reprovision
-        /// request, and a clone could take the original's place.
+        /// Several running machines answer to the server's name, so a clone could take the original's place.
         ///
         /// **Likely cause:** One machine was created from a copy of the other's disk.
         ///
         /// **Fix:** Switch the clone off, or rename it. Renewal continues after the next fleet scan.
         /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
         Cloned = "cloned",
-        /// There is no preflight check result for this server. This is not a failure.
+        /// The preflight check has not run yet, the inventory's quota is used up, or a newer version has reported an
+        /// unknown reason. This is not a failure.
         ///
-        /// **Likely cause:** The check has not run yet, the inventory's quota is used up, or a newer version of
-        /// Quartermaster has reported a reason that this version doesn't know.
-        ///
-        /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
+        /// **Fix:** Wait, or run `quartermaster diff NAME`.
         #[serde(rename = "not_rehearsed", other)]
 NotChecked = "not_rehearsed",
     }
@@ -274,6 +222,36 @@ impl PreflightReason {
     /// Whether reprovisioning would fail. Otherwise its result is unknown.
     pub const fn is_failure(self) -> bool {
         !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotChecked)
+    }
+
+    /// The failure in a few words that are true of all servers with this reason. `None` if the reason is no failure.
+    pub const fn failure_summary(self) -> Option<&'static str> {
+        Some(match self {
+            Self::ProvisioningJwt => "provisioning.jwt would no longer be accepted",
+            Self::BrokerGone => "provisioning.jwt points to none of this deployment's brokers",
+            Self::BrokerSilent => "the broker in provisioning.jwt is not responding",
+            Self::OtherToken => "provisioning.jwt contains a different provisioning token",
+            Self::CallerDenied => {
+                "the server's policy does not allow reprovision requests from this instance"
+            }
+            Self::CallRefused => "the last reprovision request was refused",
+            Self::NotAdmitted => "the running machine would not be admitted",
+            Self::NameRefused => "no certificate would be issued for the server's name",
+            Self::LabelsUnknown => "the admission labels that the rules need are missing",
+            Self::LookupFailed => "the inventory lookup fails",
+            Self::RulesFail => "the rules fail",
+            Self::HelperFails => "the helper fails",
+            Self::ProviderDown => "a provider cannot be started",
+            Self::StepFails => "a provider step would fail",
+            Self::FactsChanged => "provisioning would fail with the current facts",
+            Self::WouldRefuse => "a reprovision request would be refused",
+            Self::Cloned => "several running machines share the same name",
+            Self::WouldDefer => "provisioning would be deferred",
+            Self::ReplyUnfit => "the new configuration would not work",
+            Self::CannotSign => "no credentials can be signed",
+            Self::RolledBack => "the last renewal failed and was rolled back",
+            _ => return None,
+        })
     }
 
     /// Whether not even an emergency renewal is allowed: the server might never reach the provisioning broker, or
@@ -763,6 +741,9 @@ pub struct RenewalForecast {
     pub limited_rollback_example: Option<String>,
     /// Number of hosts that count as serving, but did not answer when they were last asked.
     pub silent: usize,
+    /// The name of the first of those hosts. Null if there is none.
+    #[serde(default)]
+    pub silent_example: Option<String>,
     /// True if this instance has the fleet connection, with which it sees and reprovisions running hosts.
     pub sees_servers: bool,
     /// True once it has asked all running hosts to answer.

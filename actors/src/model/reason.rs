@@ -12,6 +12,9 @@ use super::{AttemptOutcome, HostState};
 
 /// Where the packages install the page that has a section for each reason.
 const RUNBOOK: &str = "file:///usr/share/doc/quartermaster/reasons.md";
+/// How an operator returns a server that we cannot reach to provisioning mode. It continues a sentence.
+pub const RESET_SERVER: &str =
+    "set `plugin.choria.server.provision = true` in its server.conf and restart Choria";
 /// Error message of a server whose provisioning token differs from ours.
 pub(crate) const WRONG_TOKEN: &str = "Incorrect provision token";
 
@@ -19,220 +22,169 @@ named_enum! {
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
-        /// The server answered discovery, but did not answer a later provisioning request.
+        /// The server answered discovery, but not a later provisioning request.
         ///
-        /// **Likely cause:** The server was switched off or has lost its connection to the broker. If all
-        /// servers fail this way, suspect the network or the broker's permissions.
+        /// **Likely cause:** It was switched off, or lost its broker connection. If all servers fail, suspect the
+        /// network or the broker's permissions.
         ///
-        /// **Fix:** Check that the server is running and can reach the broker. If the servers are gone for
-        /// good, run `quartermaster forget --cause no_reply --reason gone`.
+        /// **Fix:** Check that it is running and can reach the broker. If the servers are gone for good, run
+        /// `quartermaster forget --cause no_reply --reason gone`.
         NoReply = "no_reply",
-        /// The server refused Quartermaster's request, because the setting `token` differs from the token in
-        /// the server's provisioning.jwt.
+        /// The server refused a request, because the setting `token` differs from the token in its provisioning.jwt.
         ///
-        /// **Likely cause:** Somebody changed `token`, or the server was built from an image with a different
-        /// provisioning.jwt.
+        /// **Likely cause:** `token` was changed, or the image has a different provisioning.jwt.
         ///
-        /// **Fix:** If `token` was changed, revert it and restart Quartermaster. Otherwise, put a
-        /// provisioning.jwt with your token into the image and onto these servers, and restart Choria on
-        /// them.
+        /// **Fix:** If `token` was changed, revert it. Otherwise, put a provisioning.jwt with your token into the
+        /// image and onto these servers, and restart Choria.
         ///
-        /// **Don't change `token` to match these servers** while others are in service. Those expect the
-        /// current token in reprovision requests, so all renewal would stop. To accept both tokens, set the
-        /// other one as `previous_token`, unless you have retired it. To replace the token, use
+        /// **Don't change `token` to match these servers**, because all others could no longer be renewed. To accept
+        /// both tokens, set the other as `previous_token`, unless you have retired it. To replace the token, use
         /// [`rotate token`](rotation.md#the-provisioning-token).
         WrongToken = "wrong_token",
-        /// The server answered a provisioning request with an error. `quartermaster host NAME` shows the
-        /// request and the error.
+        /// The server answered a provisioning request with an error.
         ///
-        /// **Likely cause:** If `configure` was refused, Choria often can't write its files. If `restart` was
-        /// refused, Choria can't read its new configuration.
-        ///
-        /// **Fix:** Read `journalctl -u choria-server` on the server. For `configure`, check the disk space
-        /// and the file permissions. For `restart`, compare the server's configuration with the output of
+        /// **Fix:** Read `journalctl -u choria-server` on it. If it refused `configure`, check its disk space and
+        /// file permissions. If it refused `restart`, Choria can't read the new configuration: compare that with
         /// `quartermaster helper test --identity NAME`.
         Refused = "refused",
-        /// The server sent an RPC reply that Quartermaster can't parse.
+        /// Quartermaster can't parse the server's RPC reply.
         ///
-        /// **Likely cause:** The server runs an incompatible version of Choria.
-        ///
-        /// **Fix:** Check the Choria version on the server, and read
+        /// **Fix:** Check that its Choria version is compatible, and read
         /// [Choria's log](troubleshooting.md#where-is-chorias-log).
         InvalidReply = "invalid_reply",
-        /// The server's provisioning.jwt has expired, so Quartermaster does not provision it.
+        /// The server's provisioning.jwt has expired.
         ///
         /// **Likely cause:** The server was built from an old image.
         ///
-        /// **Fix:** Put a new provisioning.jwt into the image and onto the waiting servers, and restart
-        /// Choria on them.
+        /// **Fix:** Put a new one into the image and onto the waiting servers, and restart Choria.
         ExpiredJwt = "expired_jwt",
-        /// The server's provisioning.jwt was not signed with the key in `jwt_verify_cert`, or is not valid
-        /// yet.
+        /// The server's provisioning.jwt was not signed with the key in `jwt_verify_cert`, or is not valid yet.
         ///
-        /// **Likely cause:** The server was built from the wrong image, or it is an unauthorized machine.
-        /// Treat many such servers at once as an attack.
+        /// **Likely cause:** The image is wrong, or the machine is unauthorized. Treat many at once as an attack.
         ///
-        /// **Fix:** If the server is yours, give it a provisioning.jwt that is signed with the right key, and
-        /// restart Choria on it.
+        /// **Fix:** If the server is yours, give it a correctly signed provisioning.jwt, and restart Choria.
         InvalidJwt = "invalid_jwt",
-        /// The helper or the rules failed, so there is no configuration for the server. If you use rules,
-        /// `status` and the web UI show this reason as `rules`. `--cause` accepts both names.
+        /// The helper failed, exceeded `helper_timeout` or returned an invalid response, or a rule could not be
+        /// evaluated. With rules, this reason is shown as `rules`; `--cause` accepts both names.
         ///
-        /// **Likely cause:** The helper exited with an error, ran longer than `helper_timeout` or returned an
-        /// invalid response, or a rule could not be evaluated.
-        ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME`, which runs the helper or the rules as
-        /// the service does, and correct the error that it shows. If the helper works by hand but not in the
-        /// service, check the sandboxing options of the systemd unit.
+        /// **Fix:** Correct the error that `quartermaster helper test --identity NAME` shows. If the helper only
+        /// fails in the service, check the sandboxing options of the systemd unit.
         Helper = "helper",
-        /// The rules or the helper produced an unusable configuration, so Quartermaster did not send it.
+        /// The rules or the helper produced a configuration that is empty, is too large for the broker, or would keep
+        /// the server out of service. It was not sent.
         ///
-        /// **Likely cause:** The configuration is empty, is too large for the broker, or would keep the
-        /// server out of service.
-        ///
-        /// **Fix:** Run `quartermaster helper test --identity NAME`, and correct the problem that it shows. A
-        /// configuration from which the server had to be [rescued twice](rescue.md#what-quartermaster-does)
-        /// may pass that test. In that case, check its broker addresses and file paths.
+        /// **Fix:** Correct the problem that `quartermaster helper test --identity NAME` shows. If that test passes,
+        /// but the server was [rescued twice](rescue.md#what-quartermaster-does), check the configuration's broker
+        /// addresses and file paths.
         UnfitReply = "unfit_reply",
-        /// Quartermaster lost its connection to the broker while it was provisioning the server. The server
-        /// is not at fault.
+        /// Quartermaster lost its broker connection during provisioning. The server is not at fault.
         ///
         /// **Likely cause:** The broker restarted or is down, or the network failed.
         ///
-        /// **Fix:** Run `quartermaster check --connect` to test the broker connections and their credentials.
+        /// **Fix:** Test the connections and their credentials with `quartermaster check --connect`.
         Connection = "connection",
-        /// Quartermaster refused the server's certificate signing request (CSR).
+        /// The server requested a certificate for a forbidden name, such as a broker's or one in `cert_deny_list`.
         ///
-        /// **Likely cause:** The request is for a name that the server must not have, such as a name in
-        /// `cert_deny_list` or the name of a broker.
-        ///
-        /// **Fix:** Rename the server, or change the setting that the error message names.
+        /// **Fix:** Rename the server, or change the setting that the error names.
         Csr = "csr",
         /// The server could not prove possession of its new Ed25519 key.
         ///
-        /// **Likely cause:** A delayed request made the server generate another key. If the failure repeats,
-        /// another machine may be answering under the server's name.
+        /// **Likely cause:** A delayed request made it generate another key.
         ///
-        /// **Fix:** A single failure needs no action, because the next attempt starts over. Otherwise, read
-        /// `quartermaster host NAME` and Choria's log on the server, and look for a second machine with that
-        /// name.
+        /// **Fix:** A single failure needs no action. If it repeats, read Choria's log on the server, and look for a
+        /// second machine with that name.
         KeyProof = "key_proof",
-        /// Quartermaster could not use its own keys to verify the server's provisioning.jwt, to issue its
-        /// token or certificate, or to encrypt its private key.
+        /// Quartermaster could not verify the server's provisioning.jwt, issue its credentials or encrypt its private
+        /// key.
         ///
-        /// **Likely cause:** A signing key, the signing token, the CA or `jwt_verify_cert` is unreadable or
-        /// has expired.
+        /// **Likely cause:** A signing key, the signing token, the CA or `jwt_verify_cert` is unreadable or has
+        /// expired.
         ///
-        /// **Fix:** Run `quartermaster check`, which tests the signing keys and their expiry dates, and
-        /// correct what it reports.
+        /// **Fix:** Correct what `quartermaster check` reports.
         Signing = "signing",
         /// The server could not upgrade Choria to the version that the helper requested.
         ///
-        /// **Fix:** Check that:
-        ///
-        /// - The server's provisioning.jwt [allows upgrades](helpers.md#upgrade-choria).
-        /// - The server can reach `upgrades_repository`.
-        /// - The repository has that version.
+        /// **Fix:** Check that its provisioning.jwt [allows upgrades](helpers.md#upgrade-choria), that it can reach
+        /// `upgrades_repository`, and that the repository has that version.
         Update = "update",
-        /// A provider step failed. Quartermaster has undone the earlier steps, unless the server
+        /// A provider step failed. Earlier steps were undone, unless the server
         /// [may rely on them](providers/steps.md#failures).
         ///
-        /// **Fix:** Run `quartermaster host NAME` to see the provider's error, and correct its cause.
-        ///
-        /// A server that is in service has this reason while a `once` step is still outstanding. Its next
-        /// renewal retries the step. To retry now, run `quartermaster reprovision NAME --reason outstanding`.
+        /// **Fix:** Correct the provider's error, which `quartermaster host NAME` shows. For a server in service, a
+        /// `once` step is outstanding: wait for its renewal, or run
+        /// `quartermaster reprovision NAME --reason outstanding`.
         Step = "step",
-        /// Quartermaster doesn't know whether a provider step took effect. The server is not retried until
-        /// you act, unless it was being reprovisioned.
+        /// A provider step may or may not have taken effect. The server is not retried until you act, unless it was
+        /// being reprovisioned.
         ///
-        /// **Likely cause:** The provider timed out or crashed, or Quartermaster stopped while the step was
-        /// running.
+        /// **Likely cause:** The provider timed out or crashed, or Quartermaster stopped during the step.
         ///
-        /// **Fix:** Check the external system that the step changes, and undo the step there if it was done.
-        /// Then run one of these:
-        ///
-        /// - `quartermaster retry NAME --reason checked` provisions the server again.
-        /// - `quartermaster forget NAME --reason checked` deletes the server's record and changes nothing
-        ///   else.
+        /// **Fix:** Check the external system, and undo the step there if it was done. Then provision the server with
+        /// `quartermaster retry NAME --reason checked`, or only delete its record with
+        /// `quartermaster forget NAME --reason checked`.
         StepUnknown = "step_unknown",
-        /// Quartermaster could not undo the provider steps of an unfinished attempt. It keeps retrying the
-        /// undo, and does not provision the server until the undo succeeds.
+        /// The provider steps of an unfinished attempt could not be undone. Quartermaster keeps trying, and
+        /// provisions the server only afterwards.
         ///
-        /// **Fix:** Find the provider's error in Quartermaster's log or with `quartermaster host NAME`, and
-        /// correct its cause.
+        /// **Fix:** Correct the provider's error, which `quartermaster host NAME` and the log show.
         Undo = "undo",
-        /// One request to the server got two different replies, so Quartermaster configured nothing.
+        /// One request got two different replies, so nothing was configured.
         ///
-        /// **Likely cause:** Two machines in provisioning mode have the same name, because one is a clone.
-        /// Otherwise, somebody who has a provisioning.jwt is forging replies.
+        /// **Likely cause:** A clone has the same name, or somebody with a provisioning.jwt is forging replies.
         ///
-        /// **Fix:** Rename the clone. With admission, the machine whose host key is bound to the name wins,
-        /// so `accept` also resolves the conflict, unless both machines have that key.
-        ///
-        /// If there is no clone, find out who is connected to the broker's provisioning account, and block
-        /// that machine. To replace the provisioning token without stopping renewal, run
-        /// `quartermaster rotate token`.
+        /// **Fix:** Rename the clone. With admission, `accept` also resolves the conflict, unless both machines have
+        /// the same host key. If there is no clone, find and block the intruder in the broker's provisioning account,
+        /// and replace the provisioning token with `quartermaster rotate token`.
         Conflict = "conflict",
-        /// A machine in provisioning mode has the same name as a running server, so it is not provisioned.
+        /// A machine in provisioning mode has the name of a running server, so it is not provisioned.
         ///
-        /// **Likely cause:** The machine is a clone, or a host name was reused.
+        /// **Likely cause:** It is a clone, or a host name was reused.
         ///
-        /// **Fix:** Rename one of the two machines, or shut down the one in provisioning mode with
-        /// `quartermaster reject NAME --reason duplicate`.
+        /// **Fix:** Rename one of them, or shut the new one down with `quartermaster reject NAME --reason duplicate`.
         Duplicate = "duplicate",
         /// The server was configured and restarted, but is in provisioning mode again.
         ///
-        /// **Likely cause:** The new configuration doesn't turn provisioning mode off, or Choria can't write
-        /// the configuration file.
+        /// **Likely cause:** The configuration doesn't turn that mode off, or Choria can't write the file.
         ///
-        /// **Fix:** Read [Choria's log](troubleshooting.md#where-is-chorias-log) on the server, and check the
-        /// configuration with `quartermaster helper test --identity NAME`.
+        /// **Fix:** Read [Choria's log](troubleshooting.md#where-is-chorias-log), and check the configuration with
+        /// `quartermaster helper test --identity NAME`.
         CameBack = "came_back",
-        /// Another provisioner holds Choria's provisioning lock on the server. Quartermaster tries again when
-        /// the lock has expired.
+        /// Another provisioner, or a crashed instance, holds Choria's provisioning lock on the server. Quartermaster
+        /// tries again when the lock has expired.
         ///
-        /// **Likely cause:** A second provisioner is running, or an instance crashed while it was
-        /// provisioning this server.
-        ///
-        /// **Fix:** Wait for the next attempt. If the problem persists, stop the other provisioner.
+        /// **Fix:** Wait. If the problem persists, stop the other provisioner.
         Busy = "busy",
-        /// An entry in the journal (Quartermaster's database in `state_dir`) can't be read. It may concern
-        /// this server, so the server's provider steps were not undone.
+        /// An entry in the journal (the database in `state_dir`) can't be read. It may concern this server, so its
+        /// provider steps were not undone.
         ///
-        /// **Fix:** Check the external systems that the steps change, and undo the steps there if necessary.
-        /// Then run `quartermaster retry NAME --reason checked`, as for `step_unknown`.
+        /// **Fix:** Undo the steps in the external systems if necessary. Then run
+        /// `quartermaster retry NAME --reason checked`.
         Journal = "journal",
-        /// The provisioning attempt was interrupted inside Quartermaster.
+        /// The attempt was interrupted inside Quartermaster. That is normal during a failover, when an instance loses
+        /// its leadership or its claim on the server.
         ///
-        /// **Likely cause:** The instance has just lost its leadership, or its claim on the server, to
-        /// another instance. That is normal during a failover.
-        ///
-        /// **Fix:** None is needed after a failover. Otherwise, report a bug and include the log.
+        /// **Fix:** If there was no failover, report a bug with the log.
         Internal = "internal",
-        /// The machine was not admitted under its name, and is waiting for an operator's approval.
+        /// The machine was not admitted under its name, and waits for your approval.
         ///
-        /// **Likely cause:** The name is new and the machine has no valid invitation, or the name belongs to
-        /// another server, for example because the machine was reinstalled.
+        /// **Likely cause:** It has no valid invitation, or the name belongs to another server, as after a
+        /// reinstallation.
         ///
-        /// **Fix:** Run `quartermaster host NAME`, which shows the cause and prints an `accept` command.
-        /// Before you run that command, compare its key with the output of
-        /// `cat /etc/ssh/ssh_host_*_key.pub | ssh-keygen -lf -` on the machine. No command is printed for a
-        /// machine that may have been removed.
+        /// **Fix:** `quartermaster host NAME` shows the cause and, unless the machine may have been removed, an
+        /// `accept` command. Before you run that, compare its key with
+        /// `cat /etc/ssh/ssh_host_*_key.pub | ssh-keygen -lf -` on the machine.
         Pending = "pending",
-        /// The server was configured and told to restart, but did not come back. If it appears later, it
-        /// becomes `serving` automatically.
+        /// The server was configured and told to restart, but did not come back. If it appears later, it becomes
+        /// `serving`.
         ///
-        /// **Fix:** Read [Choria's log](troubleshooting.md#where-is-chorias-log) on the server, and check
-        /// these causes:
+        /// **Fix:** Read [Choria's log](troubleshooting.md#where-is-chorias-log) on the server, and check these
+        /// causes:
         ///
-        /// - **Choria is not running, can't reach the broker, or has invalid credentials.** If the new
-        ///   configuration is wrong, correct the rules or the helper. A server with the
-        ///   [rescue script](rescue.md) returns to provisioning mode after about ten minutes.
-        /// - **The server has [clock skew](troubleshooting.md#clock-skew)**, so Choria ignores every request.
-        ///   Synchronize its clock.
-        /// - **`/etc/choria/plugin.d/choria.cfg` sets `middleware_hosts`.** That file overrides the
-        ///   configuration that Quartermaster sends, so the server connects to other brokers. Remove the line
-        ///   from the server and from your image, and restart Choria.
+        /// - **Choria is not running, can't reach the broker, or has invalid credentials.** Correct a wrong
+        ///   configuration in the rules or the helper, and [rescue the server](rescue.md).
+        /// - **[Clock skew](troubleshooting.md#clock-skew)** makes Choria ignore requests. Synchronize the clock.
+        /// - **`/etc/choria/plugin.d/choria.cfg` sets `middleware_hosts`**, which overrides the configuration. Remove
+        ///   the line from the server and the image, and restart Choria.
         /// - **The server is gone for good.** Run `quartermaster forget NAME --reason gone`.
         Unconfirmed = "unconfirmed",
     }
@@ -290,7 +242,10 @@ impl FailureReason {
                 claim on the server"
             }
             Self::Unconfirmed => {
-                "read `journalctl -u choria-server` on the servers listed by: quartermaster hosts --state unconfirmed"
+                return format!(
+                    "read `journalctl -u choria-server` on each server. If it cannot connect, {RESET_SERVER}. To list \
+                     the servers, run: quartermaster hosts --state unconfirmed"
+                );
             }
         };
         text.replace("{host}", host)

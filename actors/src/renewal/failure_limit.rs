@@ -21,6 +21,10 @@ use crate::servers::record::{LossCause, ServerRecord};
 use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
+/// The sentence that every message about the stop of renewal ends with.
+pub(crate) const HOW_A_STOP_ENDS: &str = "The stop ends by itself once they are repaired; \
+    `quartermaster resume --reason REASON` is only needed to continue without them";
+
 /// Number of failed servers that the message about a stop names.
 const NAMED: usize = 5;
 
@@ -106,24 +110,26 @@ impl RenewalTally {
     }
 }
 
-impl fmt::Display for RenewalStop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl RenewalStop {
+    /// Such as `2 servers failed after reprovisioning (limit: 2): web1, web2`.
+    pub(crate) fn cause(&self) -> String {
         let servers = counted(self.failed, "server", "servers");
         let more = if self.failed > self.examples.len() { ", …" } else { "" };
-        write!(
-            f,
-            "renewal is stopped, because {servers} failed after reprovisioning (limit: {}): {}{more}.",
+        format!(
+            "{servers} failed after reprovisioning (limit: {}): {}{more}",
             self.limit,
             self.examples.join(", ")
-        )?;
+        )
+    }
+}
 
+impl fmt::Display for RenewalStop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "renewal is stopped, because {}.", self.cause())?;
         if let Some(diff) = &self.common_diff {
             write!(f, " {} received {diff}.", if self.failed == 1 { "It" } else { "All of them" })?;
         }
-        write!(
-            f,
-            " Renewal continues when these servers work again, or after `quartermaster resume --reason REASON`"
-        )
+        write!(f, " {HOW_A_STOP_ENDS}")
     }
 }
 

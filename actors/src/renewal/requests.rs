@@ -109,6 +109,13 @@ pub struct ReprovisionReceipt {
     pub unshared: Option<SharedStoreError>,
 }
 
+impl ReprovisionReceipt {
+    /// The number of selected hosts whose preflight check fails.
+    pub fn count_failed_checks(&self) -> usize {
+        self.preflight.iter().filter(|group| group.preflight.would_fail()).map(|group| group.hosts).sum()
+    }
+}
+
 /// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = CallProgress)]

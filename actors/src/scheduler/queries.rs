@@ -158,7 +158,7 @@ impl Scheduler {
                 _ => return Some(format!("deferred by {decider}")),
             },
             ServerState::Waiting { .. } if self.settings.attempts.run_state.borrow().is_paused() => {
-                "waiting, because provisioning is paused"
+                "waiting, because provisioning is paused; to end the pause, run: quartermaster resume --reason REASON"
             }
             _ => return None,
         };

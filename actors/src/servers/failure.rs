@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The message for operators about a server that did not come back after its restart.
 pub(crate) const NOT_SEEN: &str =
-    "not seen since its restart: check that the server is running and can reach its broker";
+    "no answer since its restart: check that it is running and can reach its broker";
 
 // Instances of version 0.2.0 store no kind, and recognize these texts.
 const NO_ANSWER: &str = "no answer after the restart";

@@ -5,6 +5,7 @@
 
 use quartermaster_common::text::counted;
 
+use super::problem::AffectedServers;
 use super::servers::ServerFigures;
 use super::{HealthProblem, ProblemKind, ProblemLevel, by_number, distinct, readiness, servers};
 
@@ -34,9 +35,9 @@ fn unhealthy(root: &HealthProblem, problems: &[HealthProblem], figures: &ServerF
     let count = figures.count_needing_attention(problems);
     let is_stopped = figures.any_forecast(|forecast| forecast.is_stopped);
     let mut parts = match root.affected {
-        // The root cause would be a second count, so each kind of problem is named without one.
+        // The root cause would be a second count that seems to contradict the first.
         Some(affected) if affected.hosts < count => {
-            vec![format!("{} ({})", attention(count, figures), labels(problems, figures).join(", "))]
+            vec![format!("{} ({})", attention(count, figures), breakdown(count, problems, figures))]
         }
         None if count > 0 && root.kind == ProblemKind::Renewal && is_stopped => {
             vec!["renewal is stopped".to_owned(), attention(count, figures)]
@@ -53,11 +54,33 @@ fn unhealthy(root: &HealthProblem, problems: &[HealthProblem], figures: &ServerF
     parts
 }
 
-/// What is wrong with the servers that need attention, in the order of the problems.
-fn labels(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> Vec<&'static str> {
-    let bad = problems.iter().filter(|problem| problem.level == ProblemLevel::Bad);
-    let labels = bad.filter_map(|problem| Some(problem.affected?.label));
-    distinct(labels.chain(figures.failure_labels()))
+/// What is wrong with the `count` servers that need attention, in the order of the problems. The kinds of problems
+/// only get numbers if these add up to `count`, so that no server is in two of them.
+fn breakdown(count: usize, problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
+    let bad = || problems.iter().filter(|problem| problem.level == ProblemLevel::Bad);
+    let failing: Vec<_> = figures.failing_groups().collect();
+    let others: Vec<_> = bad()
+        .filter(|problem| problem.kind != ProblemKind::Failing)
+        .filter_map(|problem| problem.affected)
+        .collect();
+
+    let all = bad().filter_map(|problem| problem.affected).chain(failing.iter().copied());
+    let labels = distinct(all.map(|group| group.label));
+    let sum = |groups: &[AffectedServers], label: &str| -> usize {
+        groups.iter().filter(|group| group.label == label).map(|group| group.hosts).sum()
+    };
+    // A server that did not come back is in both lists.
+    let numbers: Vec<_> = labels.iter().map(|label| sum(&failing, label).max(sum(&others, label))).collect();
+
+    if labels.len() == 1 || numbers.contains(&0) || numbers.iter().sum::<usize>() != count {
+        return labels.join(", ");
+    }
+    numbers
+        .iter()
+        .zip(&labels)
+        .map(|(number, label)| format!("{number} {label}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// The first note, and the number of the others.

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::model::UnknownExpiry;
+use quartermaster_actors::model::{PausedBy, UnknownExpiry};
 use quartermaster_common::clock::rfc3339;
 
 use super::problem::shortened;
-use super::{HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number};
+use super::{HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number, servers};
 
 const CHECK_CONNECT: &str = "quartermaster check --connect";
 const CHECK_SERVICE: &str = "on that instance's machine, run: systemctl status quartermaster";
@@ -27,6 +27,7 @@ pub(super) fn problems(reports: &InstanceReports<'_>) -> Vec<HealthProblem> {
         problems.extend(not_ready(status));
         problems.extend(status.problems.iter().cloned());
         problems.extend(pause(status, is_all_paused));
+        problems.extend(unknown_expiry(status));
         problems.extend(warnings(status));
     }
     problems
@@ -73,13 +74,22 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<HealthProblem> {
 
     let problem = match status.tracker.credentials.next_expiry {
         Some(expires) => {
-            let text =
-                format!("{}; the first server credentials expire at {}", problem.text, rfc3339(expires));
+            let text = format!(
+                "{}; nothing is renewed meanwhile, and the first server credentials expire at {}",
+                problem.text,
+                rfc3339(expires)
+            );
             problem.text(text)
         }
         None => problem,
     };
-    Some(problem.fix("when provisioning may continue, run: quartermaster resume --reason REASON"))
+    Some(problem.fix(if pause.who == PausedBy::JOURNAL {
+        "Quartermaster may have lost recent changes. If you removed servers or canceled invitations lately, do that \
+         again (see docs/production.md). Check that `quartermaster hosts` lists only your own servers, then run: \
+         quartermaster resume --reason checked"
+    } else {
+        "once the reason for the pause is gone, run: quartermaster resume --reason REASON"
+    }))
 }
 
 /// A problem for each warning of an instance, except the warnings that its report also lists elsewhere. Those are
@@ -90,22 +100,45 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = HealthProblem> {
     covered.extend(&status.tracker.renewal_held);
     covered.extend(status.problems.iter().map(|problem| &problem.text));
 
-    let uncovered = status.warnings.iter().filter(move |warning| !covered.contains(warning));
-    uncovered.map(|warning| warning_problem(status, warning))
+    let of_expiry: Vec<_> = unknown_expiries(status).map(|unknown| unknown.warning()).collect();
+    let uncovered = status
+        .warnings
+        .iter()
+        .filter(move |warning| !covered.contains(warning) && !of_expiry.contains(warning));
+    uncovered.map(|warning| {
+        HealthProblem::bad(ProblemKind::Warning, shortened(warning))
+            .text(warning)
+            .fix(format!("to test the configuration and the connections, run: {CHECK_CONNECT}"))
+    })
 }
 
-fn warning_problem(status: &StatusReport, warning: &str) -> HealthProblem {
+/// The groups of servers with an unknown expiry date that the instance warns of.
+fn unknown_expiries(status: &StatusReport) -> impl Iterator<Item = UnknownExpiry> {
     let credentials = &status.tracker.credentials;
-    let mut unknown = credentials.unknown_expiry().into_iter().chain(credentials.unknown_jwt());
+    let all = credentials.unknown_expiry().into_iter().chain(credentials.unknown_jwt());
+    all.filter(|unknown| status.warnings.contains(&unknown.warning()))
+}
 
-    match unknown.find(|unknown| unknown.warning() == warning) {
-        Some(UnknownExpiry { hosts, text }) => HealthProblem::bad(ProblemKind::Warning, text)
-            .affecting(hosts, "expiry unknown")
-            .fix(UnknownExpiry::FIX),
-        None => HealthProblem::bad(ProblemKind::Warning, shortened(warning))
-            .text(warning)
-            .fix(format!("to test the configuration and the connections, run: {CHECK_CONNECT}")),
+pub(super) fn count_unknown_expiry(status: &StatusReport) -> usize {
+    unknown_expiries(status).map(|unknown| unknown.hosts).sum()
+}
+
+/// One problem for all servers that lack an expiry date, whichever it is, because they have the same fix.
+fn unknown_expiry(status: &StatusReport) -> Option<HealthProblem> {
+    let count = count_unknown_expiry(status);
+    if count == 0 {
+        return None;
     }
+
+    let (their, them) = (by_number(count, "its", "their"), by_number(count, "it", "them"));
+    let summary =
+        format!("{} may not be renewed in time, because {their} expiry dates are unknown", servers(count));
+    let text = format!(
+        "{summary}; to learn when {their} credentials and provisioning.jwt expire, Quartermaster must reprovision \
+         {them} once. That restarts Choria, and can replace action policies that were added by hand"
+    );
+    let problem = HealthProblem::bad(ProblemKind::Warning, summary).text(text);
+    Some(problem.affecting(count, "with unknown expiry dates").fix(UnknownExpiry::FIX))
 }
 
 /// An entry if all instances that have responded are on standby.

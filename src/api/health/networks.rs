@@ -5,7 +5,7 @@
 //! (`NetworkProblem`), and each instance includes its own in its status report. An unmonitored network is only a
 //! note.
 
-use quartermaster_actors::model::{NetworkProblem, how_to_declare};
+use quartermaster_actors::model::{NetworkProblem, RESET_SERVER, how_to_declare};
 
 use super::{HealthProblem, ProblemKind, by_number, servers};
 
@@ -63,12 +63,17 @@ impl HealthProblem {
                 Self::bad(ProblemKind::Warning, summary).fix(fix)
             }
             NetworkProblem::Undeclared { brokers, servers: count, example } => {
-                let summary = format!("no configured network includes the broker {brokers}");
+                let summary = format!("servers were configured with an unknown broker, {brokers}");
                 let text = format!(
-                    "{summary}, and {} did not come into service on that broker, such as {example}",
+                    "{} did not come back after being configured with an unknown broker, {brokers} (such as {example})",
                     servers(count)
                 );
-                Self::bad(ProblemKind::Warning, summary).text(text).fix(how_to_declare(&brokers))
+                let fix = format!(
+                    "if that address is wrong, correct the rules or the helper; then log in to each server, \
+                     {RESET_SERVER}. If it is right, {}",
+                    how_to_declare(&brokers)
+                );
+                Self::bad(ProblemKind::Warning, summary).text(text).fix(fix)
             }
             NetworkProblem::Unmonitored { network, servers: count } => {
                 let are = by_number(count, "is", "are");

@@ -96,20 +96,33 @@ pub struct HealthProblem {
     /// Set if the entry is about servers, and its summary counts them.
     #[serde(skip)]
     pub(super) affected: Option<AffectedServers>,
+    /// Another entry already describes this situation, so screens leave this one out. Programs still get it,
+    /// because they select entries by `kind` and `reason`.
+    #[serde(skip)]
+    pub(crate) is_repetition: bool,
 }
 
 /// The servers that have a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AffectedServers {
     pub hosts: usize,
-    /// The problem in a few words and without a number, for a headline that names several.
+    /// The problem in a few words that can follow a number, for a headline that names several.
     pub label: &'static str,
 }
 
 impl HealthProblem {
     pub(crate) fn new(level: ProblemLevel, kind: ProblemKind, summary: impl Into<String>) -> Self {
         let summary = summary.into();
-        Self { level, kind, reason: None, text: summary.clone(), summary, fix: String::new(), affected: None }
+        Self {
+            level,
+            kind,
+            reason: None,
+            text: summary.clone(),
+            summary,
+            fix: String::new(),
+            affected: None,
+            is_repetition: false,
+        }
     }
 
     pub(crate) fn bad(kind: ProblemKind, summary: impl Into<String>) -> Self {
@@ -131,6 +144,10 @@ impl HealthProblem {
 
     pub(super) fn affecting(self, hosts: usize, label: &'static str) -> Self {
         Self { affected: Some(AffectedServers { hosts, label }), ..self }
+    }
+
+    pub(super) fn repetition_if(self, is_repetition: bool) -> Self {
+        Self { is_repetition, ..self }
     }
 
     /// What the text adds to this headline. Empty if it adds nothing.

@@ -105,11 +105,21 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
 
     let mut gaps = Vec::new();
     for group in unknown {
-        let text =
-            format!("renewal readiness is unknown for {} ({})", servers(group.hosts), group.preflight.detail);
+        let text = format!(
+            "Quartermaster cannot predict whether the renewal of {} will work ({})",
+            servers(group.hosts),
+            group.preflight.detail
+        );
+        // The reprovisioning that reveals a server's expiry dates also stores its facts.
+        let is_repetition = group.preflight.reason == Some(PreflightReason::FactsUnknown)
+            && group.hosts <= figures.count_unknown_expiry_problems();
         let reason = group.preflight.reason.map(PreflightReason::name);
         gaps.push(
-            HealthProblem::note(ProblemKind::Unknown, &summary).reason(reason).text(text).fix(group.fix),
+            HealthProblem::note(ProblemKind::Unknown, &summary)
+                .reason(reason)
+                .text(text)
+                .fix(group.fix)
+                .repetition_if(is_repetition),
         );
     }
 

@@ -1,9 +1,9 @@
-//! One sentence for each reason why provisioning or a preflight check fails.
+//! One sentence for each reason why provisioning fails.
 //!
 //! `servers.rs` uses these sentences for the headline of the health summary, because they are true of all servers
 //! with that reason, while an error message describes only one server.
 
-use quartermaster_actors::model::{FailureReason, PreflightReason, decider};
+use quartermaster_actors::model::{FailureReason, decider};
 
 use super::{by_number, servers};
 
@@ -47,36 +47,6 @@ pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> S
     }
 }
 
-/// Continues `2 servers cannot be renewed: `. `None` if the reason is no failure, or is from a later release.
-pub(super) const fn would_fail(reason: PreflightReason) -> Option<&'static str> {
-    use PreflightReason as Reason;
-
-    Some(match reason {
-        Reason::ProvisioningJwt => "provisioning.jwt would no longer be accepted",
-        Reason::BrokerGone => "provisioning.jwt points to none of this deployment's brokers",
-        Reason::BrokerSilent => "the broker in provisioning.jwt is not responding",
-        Reason::OtherToken => "provisioning.jwt contains a different provisioning token",
-        Reason::CallerDenied => "the server's policy does not allow reprovision requests from this instance",
-        Reason::CallRefused => "the last reprovision request was refused",
-        Reason::NotAdmitted => "the running machine would not be admitted",
-        Reason::NameRefused => "no certificate would be issued for the server's name",
-        Reason::LabelsUnknown => "the admission labels that the rules need are missing",
-        Reason::LookupFailed => "the inventory lookup fails",
-        Reason::RulesFail => "the rules fail",
-        Reason::HelperFails => "the helper fails",
-        Reason::ProviderDown => "a provider cannot be started",
-        Reason::StepFails => "a provider step would fail",
-        Reason::FactsChanged => "provisioning would fail with the current facts",
-        Reason::WouldRefuse => "a reprovision request would be refused",
-        Reason::Cloned => "several running machines share the same name",
-        Reason::WouldDefer => "provisioning would be deferred",
-        Reason::ReplyUnfit => "the new configuration would not work",
-        Reason::CannotSign => "no credentials can be signed",
-        Reason::RolledBack => "the last renewal failed and was rolled back",
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
 
@@ -92,13 +62,6 @@ mod tests {
     fn rules_are_not_called_a_helper() {
         for reason in FailureReason::ALL {
             assert!(!failing(reason, 2, true).contains("helper"), "{reason:?}");
-        }
-    }
-
-    #[test]
-    fn every_preflight_failure_has_a_sentence() {
-        for reason in PreflightReason::ALL {
-            assert_eq!(would_fail(reason).is_some(), reason.is_failure(), "{reason:?}");
         }
     }
 }

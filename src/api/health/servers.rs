@@ -14,9 +14,10 @@ use quartermaster_actors::model::{
 };
 
 use super::headline::attention;
-use super::problem::shortened;
+use super::problem::{AffectedServers, shortened};
 use super::{
-    HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number, sentences, servers,
+    HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number, instances, sentences,
+    servers,
 };
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
@@ -27,7 +28,7 @@ const fn failure_label(reason: Option<FailureReason>) -> &'static str {
     match reason {
         Some(FailureReason::Pending) => "not admitted",
         Some(FailureReason::Unconfirmed) => OUT_OF_SERVICE,
-        _ => "provisioning fails",
+        _ => "cannot be provisioned",
     }
 }
 
@@ -178,10 +179,17 @@ impl<'a> ServerFigures<'a> {
         bad().map(hosts_of).fold(all, usize::max)
     }
 
-    /// The labels of all reasons for which provisioning fails.
-    pub(super) fn failure_labels(&self) -> impl Iterator<Item = &'static str> {
-        let problems = self.reports.overview.problems.iter();
-        problems.map(|problem| failure_label(FailureReason::from_name(&problem.advice.reason)))
+    /// One group of servers for each reason for which provisioning fails.
+    pub(super) fn failing_groups(&self) -> impl Iterator<Item = AffectedServers> {
+        self.reports.overview.problems.iter().map(|problem| AffectedServers {
+            hosts: problem.hosts,
+            label: failure_label(FailureReason::from_name(&problem.advice.reason)),
+        })
+    }
+
+    /// The number of servers whose unknown expiry dates the instances report as a problem.
+    pub(super) fn count_unknown_expiry_problems(&self) -> usize {
+        self.total(instances::count_unknown_expiry)
     }
 
     fn failing(&self) -> Option<HealthProblem> {
@@ -221,7 +229,7 @@ impl<'a> ServerFigures<'a> {
             || self.total(|status| status.tracker.requested) > 0
             || group.preflight.reason == Some(PreflightReason::CallRefused);
         let problem = if reprovisions_servers {
-            let sentence = group.preflight.reason.and_then(sentences::would_fail);
+            let sentence = group.preflight.reason.and_then(PreflightReason::failure_summary);
             HealthProblem::bad(ProblemKind::WouldFail, summary).because(sentence.unwrap_or(&cause))
         } else {
             HealthProblem::note(ProblemKind::WouldFail, summary)
@@ -278,7 +286,7 @@ impl<'a> ServerFigures<'a> {
         let summary =
             format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
         let problem = HealthProblem::note(ProblemKind::Renewal, summary);
-        Some(problem.fix(UnknownExpiry::FIX))
+        Some(problem.fix(UnknownExpiry::FIX).repetition_if(count <= self.count_unknown_expiry_problems()))
     }
 
     /// New machines that the rules or the helper would shut down, if the limit on shutdowns were not reached.
@@ -292,7 +300,7 @@ impl<'a> ServerFigures<'a> {
             "the shutdown of {} is withheld, because the limit for 24 hours (`staging.canary`) is reached",
             servers(count)
         );
-        Some(HealthProblem::bad(ProblemKind::ShutDown, summary).affecting(count, "shutdown withheld").fix(
+        Some(HealthProblem::bad(ProblemKind::ShutDown, summary).affecting(count, "waiting for a shutdown").fix(
             "see `quartermaster hosts --state deferred`, and correct the rules, their inventory or the helper; if the \
              shutdowns are intended, run: quartermaster resume --reason intended",
         ))
@@ -374,17 +382,29 @@ impl<'a> ServerFigures<'a> {
             return None;
         }
 
-        let text = format!("{silent} of {} stopped responding", servers(self.server_count()));
-        let problem = if silent > self.server_count() / 2 {
-            HealthProblem::bad(ProblemKind::Absent, text).affecting(silent, "not responding")
-        } else {
-            HealthProblem::note(ProblemKind::Absent, format!("{silent} not responding")).text(text)
+        let summary = format!("{silent} of {} stopped responding", servers(self.server_count()));
+        let example = self.forecasts().filter_map(|forecast| forecast.silent_example.as_ref()).min();
+        let text = match example {
+            Some(name) if silent == 1 => format!("{summary}: {name}"),
+            Some(name) => format!("{summary}, such as {name}"),
+            None => summary.clone(),
         };
-        let filter = if absent > 0 { " --state absent" } else { "" };
-        Some(problem.fix(format!(
-            "start these servers, or `forget` them if they were decommissioned; see: \
-            quartermaster hosts{filter}"
-        )))
+        let fix = match example {
+            Some(name) if silent == 1 => {
+                format!("start it, or if it is gone for good, run: quartermaster forget {name} --reason gone")
+            }
+            _ => format!(
+                "start these servers, or `forget` them if they were decommissioned; see: quartermaster hosts{}",
+                if absent > 0 { " --state absent" } else { "" }
+            ),
+        };
+
+        let problem = if silent > self.server_count() / 2 {
+            HealthProblem::bad(ProblemKind::Absent, summary).affecting(silent, "not responding")
+        } else {
+            HealthProblem::note(ProblemKind::Absent, format!("{silent} not responding"))
+        };
+        Some(problem.text(text).fix(fix))
     }
 
     /// Absent servers whose credentials have expired, so that they can't connect. The rescue script on such a
@@ -409,11 +429,12 @@ impl<'a> ServerFigures<'a> {
         (count > 0).then(|| {
             HealthProblem::note(ProblemKind::Outdated, format!("{count} outdated"))
                 .text(format!(
-                    "{} {} outdated (configuration drift)",
+                    "{} {} outdated: reprovisioning would change {} configuration",
                     servers(count),
-                    by_number(count, "is", "are")
+                    by_number(count, "is", "are"),
+                    by_number(count, "its", "their")
                 ))
-                .fix("quartermaster diff")
+                .fix("to see the changes, run: quartermaster diff")
         })
     }
 
@@ -488,25 +509,24 @@ impl<'a> ServerFigures<'a> {
                     "the filter for expired credentials also lists these servers, so to see them, run: {LIST_EXPIRED}"
                 )
             };
-            problems.push(problem.fix(fix));
+            let is_listed =
+                self.failing_groups().any(|group| group.label == OUT_OF_SERVICE && group.hosts == missing);
+            problems.push(problem.fix(fix).repetition_if(is_listed));
         }
 
         let expired = self.total(|status| status.tracker.credentials.expired);
         if expired > 0 {
             let summary = format!("the credentials of {} have expired", servers(expired));
             let problem = HealthProblem::bad(ProblemKind::Stranded, summary);
-            problems.push(problem.affecting(expired, "credentials expired").fix(LIST_EXPIRED));
+            problems.push(problem.affecting(expired, "with expired credentials").fix(LIST_EXPIRED));
         }
 
         for status in &self.reports.instances {
             let Some(why) = &status.tracker.renewal_held else { continue };
             let stopped = status.forecast.as_ref().filter(|forecast| forecast.is_stopped);
             let fix = match stopped.map(|forecast| &forecast.failed_example) {
-                Some(Some(host)) => format!(
-                    "correct the failure that `quartermaster host {host}` shows, then run: quartermaster resume \
-                     --reason corrected"
-                ),
-                Some(None) => "correct these failures, then run: quartermaster resume --reason corrected".to_owned(),
+                Some(Some(host)) => format!("to see what to repair, run: quartermaster host {host}"),
+                Some(None) => "to see what to repair, run: quartermaster hosts".to_owned(),
                 None => "renewal continues automatically; to test whether it would work now, run: quartermaster diff"
                     .to_owned(),
             };
@@ -520,7 +540,7 @@ impl<'a> ServerFigures<'a> {
                 ProblemKind::Renewal,
                 format!("renewal is overdue for {}", servers(overdue)),
             );
-            let problem = problem.affecting(overdue, "renewal overdue");
+            let problem = problem.affecting(overdue, "overdue for renewal");
             problems.push(problem.fix("quartermaster hosts --expires-within 90d"));
         }
         problems

@@ -104,6 +104,7 @@ async fn stop_of_renewal_is_said_once() {
 #[actix::test]
 async fn problems_about_servers_have_their_reason() {
     for reason in PreflightReason::ALL {
+        assert_eq!(reason.failure_summary().is_some(), reason.is_failure(), "{reason:?}");
         let result = if reason.is_failure() { "would_fail" } else { "unknown" };
         let health_summary = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
         assert_eq!(json!(health_summary)["findings"][0]["reason"], reason.name());
@@ -232,7 +233,7 @@ async fn headline_has_one_count_with_all_servers() {
 
         assert_eq!(
             headline,
-            format!("{count} of 106 servers need attention (cannot be renewed, provisioning fails)")
+            format!("{count} of 106 servers need attention (cannot be renewed, cannot be provisioned)")
         );
         assert!(problems[0].beyond(&headline).starts_with("7 servers cannot be renewed, such as web1"));
     }
@@ -241,7 +242,7 @@ async fn headline_has_one_count_with_all_servers() {
     let forecast = json!({"locked_out": 1, "attention": {"hosts": 2, "not_responding": 1}});
     check(
         &json!({"fleet": {"serving": 3, "absent": 6}, "outlook": forecast, "rollout": {"credentials": {"overdue": 1}}}),
-        "✗ 7 of 9 servers need attention (locked out, not responding, renewal overdue)",
+        "✗ 7 of 9 servers need attention (locked out, not responding, overdue for renewal)",
     );
 }
 
@@ -254,17 +255,88 @@ async fn expired_credentials_are_told_from_a_failed_restart() {
     assert_eq!(problems[1].text, "the credentials of 2 servers have expired");
 }
 
-#[actix::test]
-async fn unknown_provisioning_jwt_has_its_own_fix() {
-    let seen = "2 servers are excluded from automatic renewal until reprovisioned once, because it is unknown \
-        whether their provisioning.jwt is still valid. Reprovisioning tries one first, and stops unless it comes back";
-    let fix = "quartermaster reprovision --expiry-unknown --reason REASON";
-    let status = report(
-        &json!({"rollout": {"credentials": {"token_unknown": 2}}, "warnings": [format!("{seen}: run `{fix}`")]}),
-    );
+/// The kinds of the entries that a screen shows.
+fn shown_kinds(health_summary: &HealthSummary) -> Vec<ProblemKind> {
+    let shown = health_summary.problems.iter().filter(|problem| !problem.is_repetition);
+    shown.map(|problem| problem.kind).collect()
+}
 
-    let HealthSummary { headline, problems, .. } = judge(&[&status], true);
-    assert_eq!((headline.as_str(), problems[0].fix.as_str()), (seen, fix));
+#[actix::test]
+async fn servers_without_expiry_dates_are_shown_once() {
+    let judge_with = |without_facts: usize| {
+        let mut status = report(&json!({
+            "rollout": {"credentials": {"expiry_unknown": 1, "token_unknown": 3}},
+            "outlook": found("unknown", "facts_unknown", without_facts),
+        }));
+        let credentials = &status.tracker.credentials;
+        let unknown = [credentials.unknown_expiry(), credentials.unknown_jwt()];
+        status.warnings = unknown.map(|unknown| unknown.unwrap().warning()).into();
+        judge(&[&status], true)
+    };
+
+    let health_summary = judge_with(4);
+    assert_eq!(
+        health_summary.headline,
+        "4 servers may not be renewed in time, because their expiry dates are unknown"
+    );
+    assert_eq!(health_summary.problems[0].fix, "quartermaster reprovision --expiry-unknown --reason REASON");
+    assert_eq!(shown_kinds(&health_summary), [ProblemKind::Warning]);
+
+    // `--fail-on` and scripts select by these.
+    let entries = &json!(health_summary)["findings"];
+    assert_eq!([&entries[1]["kind"], &entries[2]["reason"]], ["renewal", "facts_unknown"]);
+    assert_eq!(shown_kinds(&judge_with(5)), [ProblemKind::Warning, ProblemKind::Unknown]);
+}
+
+#[actix::test]
+async fn servers_that_did_not_come_back_are_counted_and_shown_once() {
+    let judge_with = |stranded: usize| {
+        let mut forecast = found("would_fail", "reply_unfit", 4);
+        forecast["attention"] = json!({"hosts": 4, "not_responding": 0});
+        let status = report(&json!({
+            "fleet": {"serving": 4, "unconfirmed": 2}, "outlook": forecast,
+            "rollout": {"credentials": {"stranded": stranded}},
+        }));
+        let problem = json!({"hosts": 2, "since_ms": 0, "example": "web1", "reason": "unconfirmed"});
+        let problems = vec![serde_json::from_value(problem).unwrap()];
+        let overview = &FleetOverview { counts: status.fleet.counts, problems, ..FleetOverview::default() };
+        HealthSummary::new(InstanceReports {
+            instances: vec![&status],
+            overview,
+            silent: Vec::new(),
+            asked_all: true,
+        })
+    };
+
+    let health_summary = judge_with(2);
+    assert_eq!(
+        health_summary.headline,
+        "6 of 6 servers need attention (4 cannot be renewed, 2 out of service)"
+    );
+    assert_eq!(shown_kinds(&health_summary), [ProblemKind::WouldFail, ProblemKind::Failing]);
+
+    // The third server has another problem too, and the table of failures lacks it.
+    let health_summary = judge_with(3);
+    assert_eq!(health_summary.headline, "6 of 6 servers need attention (cannot be renewed, out of service)");
+    assert!(shown_kinds(&health_summary).contains(&ProblemKind::Stranded));
+}
+
+#[actix::test]
+async fn pause_for_lost_records_says_what_to_check() {
+    for (who, has_checks) in [("quartermaster", true), ("ann", false)] {
+        let paused = json!({"who": who, "why": "x", "since": 0});
+        let problems = judge(&[&report(&json!({"run_state": {"paused": paused}}))], true).problems;
+        assert_eq!(problems[0].fix.contains("`quartermaster hosts`"), has_checks, "{problems:?}");
+    }
+}
+
+#[actix::test]
+async fn silent_server_is_named() {
+    let status = report(&json!({"outlook": {"silent": 1, "silent_example": "web6"}}));
+
+    let problems = judge(&[&status], true).problems;
+    assert_eq!(problems[0].text, "1 of 9 servers stopped responding: web6");
+    assert!(problems[0].fix.ends_with("run: quartermaster forget web6 --reason gone"), "{problems:?}");
 }
 
 #[actix::test]

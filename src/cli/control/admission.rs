@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 
 use quartermaster_actors::admission::{InvitationView, Labels, ListedInvitation, RemovedMachine};
+use quartermaster_actors::model::HostState;
 use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
@@ -143,6 +144,8 @@ pub(super) fn write_machine(out: &mut String, host: &HostView, is_removed: bool)
 
     let _ = match &machine.key {
         Some(key) => writeln!(out, "  the name is bound to the host key {key}"),
+        // The server has not been asked for its key yet.
+        None if host.state == HostState::Waiting => Ok(()),
         None => writeln!(out, "  no SSH host key is recorded for this name yet"),
     };
     if !machine.labels.is_empty() {

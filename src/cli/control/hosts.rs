@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::journal::ExplainedAttempt;
 use quartermaster_actors::model::{
-    AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, PreflightOutcome, RenewalCondition,
-    Step, shown_cause,
+    AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, PreflightOutcome, RESET_SERVER,
+    RenewalCondition, Step, shown_cause,
 };
 use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::cli::screen::{Mark, Terminal};
@@ -99,7 +99,12 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(host.credential.as_ref().map_or_default(expiry)),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
-            Cell::new(host.credential.as_ref().map_or_default(|credential| renewal_due(credential, now))),
+            Cell::new(match &host.credential {
+                Some(credential) if credential.renews.is_some() && is_terminal && is_lost(host) => {
+                    "once it is back".to_owned()
+                }
+                credential => credential.as_ref().map_or_default(|credential| renewal_due(credential, now)),
+            }),
         ];
         // A pipe gets hidden columns too, so with only one network the cell is left out.
         let network = has_networks.then(|| Cell::new(host.network.as_deref().unwrap_or_default()));
@@ -121,7 +126,21 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
 
     let text = cli::list(table);
     let Some(terminal) = terminal else { return text };
-    with_failures(&text, rows.iter().map(|(host, _)| last_failure(host, true)), terminal)
+    let mut text = with_failures(&text, rows.iter().map(|(host, _)| last_failure(host, true)), terminal);
+    if rows.iter().any(|(host, _)| is_lost(host)) {
+        let _ = writeln!(text, "\nfix for each unconfirmed server: {}", fix_for_lost_server());
+    }
+    text
+}
+
+/// Whether the server is known not to have come back. Without a fleet connection, working servers are unconfirmed too.
+fn is_lost(host: &HostView) -> bool {
+    host.state == HostState::Unconfirmed
+        && host.credential.as_ref().is_some_and(|credential| credential.problem.is_some())
+}
+
+fn fix_for_lost_server() -> String {
+    format!("read `journalctl -u choria-server` on it. If it cannot connect, {RESET_SERVER}")
 }
 
 /// Puts each failure below its row, where it has the whole width. The first line of `table` is its heading,
@@ -336,6 +355,9 @@ fn write_current_state(out: &mut String, now: &HostView, is_removed: bool) {
         if let Some(problem) = &credential.problem {
             let _ = writeln!(out, "  not renewed: {problem}");
         }
+    }
+    if is_lost(now) {
+        let _ = writeln!(out, "  {}: {}", fix_label(), fix_for_lost_server());
     }
 
     if let Some(failure) = &now.failure {

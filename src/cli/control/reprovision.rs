@@ -10,7 +10,6 @@ use quartermaster_actors::renewal::{LeftOut, ReprovisionProgress, ReprovisionRec
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
-use quartermaster_common::telemetry::plain_text;
 use quartermaster_common::text::counted;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -178,27 +177,33 @@ pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
     };
     text.push_str(state);
 
-    if plan.unknown > 0 {
+    if plan.unknown > 1 {
         let _ = write!(
             text,
-            "\n  the provisioning.jwt of {} is unknown. Quartermaster reprovisions one of these first, and \
-             continues with the others once it has come back",
+            "\n  Quartermaster has not seen the provisioning.jwt of {}, so it waits for the first of them to come \
+             back before it restarts the others",
             servers(plan.unknown)
         );
     }
     write_left_out(&mut text, &plan.left_out, "skipped");
-    if receipt.held > 0 && !plan.dry_run {
-        text.push_str(
-            "\n  a blocked server stays queued, and restarts as soon as it can be reprovisioned. To cancel all queued \
-             requests, run: quartermaster reprovision --cancel --reason REASON",
-        );
-    }
-    for warning in &receipt.policy_warnings {
-        let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
-    }
 
     // A preflight check predicts what the servers will get. Outside of a dry run, only the bad news is shown.
     let mut shown = receipt.preflight.clone();
     shown.retain(|group| plan.dry_run || group.preflight.would_fail() || group.preflight.shuts_down());
-    format!("{text}\n{}", diff::text(&shown, false))
+    format!("{text}\n{}{}", diff::text(&shown, false), how_to_cancel(receipt))
+}
+
+/// The last line of the plan, if requests wait or carry a risk, so that the operator may want to withdraw them.
+fn how_to_cancel(receipt: &ReprovisionReceipt) -> &'static str {
+    let has_risk = receipt.count_failed_checks() > 0 || !receipt.policy_warnings.is_empty();
+    if receipt.plan.dry_run {
+        ""
+    } else if receipt.held > 0 {
+        "  a queued request runs by itself once nothing blocks it, unless you cancel all requests with \
+         `quartermaster reprovision --cancel --reason REASON`\n"
+    } else if has_risk && receipt.plan.hosts > 1 {
+        "  to spare the servers that have not restarted yet, run: quartermaster reprovision --cancel --reason REASON\n"
+    } else {
+        ""
+    }
 }

@@ -205,6 +205,10 @@ fn selected_servers(
     Some(lines.join("\n  ") + "\n")
 }
 
+/// Replaces the instance's state after `pause`, which would only repeat the command.
+const AFTER_PAUSE: &str =
+    "servers in service keep running. To end the pause, run: quartermaster resume --reason REASON";
+
 /// What one instance has done for a command, and its state afterwards unless it works normally.
 fn change_text(report: &ChangeReport) -> String {
     let instance = &report.instance;
@@ -214,7 +218,12 @@ fn change_text(report: &ChangeReport) -> String {
     let waits = if report.run_state.is_working() { String::new() } else { format!("; now {run_state}") };
 
     if let Some(receipt) = &report.reprovision {
-        return format!("{instance}: {}{warning}", reprovision::plan(receipt, &waits));
+        // The plan can be long, so warnings after it would be overlooked.
+        let mut text = warning;
+        text.extend(
+            receipt.policy_warnings.iter().map(|policies| format!("{instance}: warning: {policies}\n")),
+        );
+        return format!("{text}{instance}: {}", reprovision::plan(receipt, &waits));
     }
     if let Some(summary) = report.retried.map(retry_summary) {
         return format!("{instance}: {summary}{waits}\n{warning}");
@@ -227,6 +236,9 @@ fn change_text(report: &ChangeReport) -> String {
         (None, None) if report.changed => format!("{}: done", report.operation),
         (None, None) => format!("{}: nothing to do", report.operation),
     };
+    if report.operation == "pause" && report.run_state.leading && !report.run_state.draining {
+        return format!("{instance}: {effect}\n  {AFTER_PAUSE}\n{warning}");
+    }
     format!("{instance}: {effect}{waits}\n{warning}")
 }
 

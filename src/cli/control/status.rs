@@ -85,8 +85,10 @@ fn screen(SiteHealth { replies, overview, health_summary, .. }: &SiteHealth) -> 
 
     // Failing servers are left out here, because the table of problems shows them. Problems of the headline's level are
     // shown below it, and the others become notes.
-    let health_problems =
-        health_summary.problems.iter().filter(|problem| problem.kind != ProblemKind::Failing);
+    let health_problems = health_summary
+        .problems
+        .iter()
+        .filter(|problem| problem.kind != ProblemKind::Failing && !problem.is_repetition);
     let deciding = if health_summary.is_bad { ProblemLevel::Bad } else { ProblemLevel::Unproven };
     let (troubles, remarks): (Vec<_>, Vec<_>) =
         health_problems.partition(|problem| problem.level == deciding);

@@ -44,7 +44,8 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Html {
         Mark::Bad => "bad",
     };
 
-    let HealthSummary { headline, problems, advice, .. } = health_summary;
+    let HealthSummary { headline, mut problems, advice, .. } = health_summary;
+    problems.retain(|problem| !problem.is_repetition);
     let mut problems = problems.iter().peekable();
     let root = problems.next_if(|problem| problem.level != ProblemLevel::Note);
     let more = problems.len() + advice.len();

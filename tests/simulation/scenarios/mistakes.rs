@@ -377,6 +377,11 @@ fn commands_during_a_stop_say_what_is_queued() {
         let said = site.command("reprovision ams1.example.net --reason test").await.out;
         assert!(said.contains(": 1 request queued, but no server can be reprovisioned now"), "{said}");
         assert!(said.contains("1 server blocked for now") && !said.contains("skipped"), "{said}");
+        assert!(said.contains("reprovisioning is stopped, because 5 servers failed"), "{said}");
+
+        let said = site.command("reprovision lon* --dry-run --reason test").await.out;
+        let about_lost = said.lines().find(|line| line.contains("5 servers blocked for now"));
+        assert!(about_lost.is_some_and(|line| line.contains("): the server is out of service")), "{said}");
 
         site.order("pause").await;
         assert!(site.order("resume").await.contains(": pause ended; renewal is still stopped"));

@@ -54,6 +54,27 @@ fn preflight_check_keeps_servers_in_service() {
 }
 
 #[test]
+fn blocked_request_names_its_cause_and_force_warns() {
+    simulate(async {
+        let mut site = site(DRY_RUNS);
+        let _fleet = site.serve(2).await;
+        site.set_helper_line(TYPO);
+        site.command("diff").await;
+
+        let said = site.command("reprovision --all --reason test").await.out;
+        assert!(
+            said.contains("): the new configuration would not work\n") && !said.contains("--force"),
+            "{said}"
+        );
+
+        let said = site.command("reprovision --all --force --reason test").await.out;
+        let warning = "warning: --force overrides the check that predicts a failure for 2 servers";
+        assert!(said.lines().next().unwrap().contains(warning), "{said}");
+        assert!(said.ends_with("run: quartermaster reprovision --cancel --reason REASON\n"), "{said}");
+    });
+}
+
+#[test]
 fn real_response_counts_as_a_deferral() {
     for mistake in [SHUTDOWN, TYPO, UNMONITORED] {
         for has_admission in [false, true] {

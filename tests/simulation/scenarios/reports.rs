@@ -36,7 +36,10 @@ async fn lists_servers_during_a_pause(mut site: Site) {
     // Longer than a startup event alone keeps a server listed.
     sleep(LATER).await;
     assert_eq!(waiting(&site).await, fleet.names);
-    assert_eq!(site.host(0, WEB1).await["now"]["note"], "waiting, because provisioning is paused");
+    assert_eq!(
+        site.host(0, WEB1).await["now"]["note"],
+        "waiting, because provisioning is paused; to end the pause, run: quartermaster resume --reason REASON"
+    );
     assert!(site.command("status").await.out.contains("servers: 3 waiting"));
     assert_eq!(site.host(0, WEB1).await["history"], json!([]));
     assert_eq!((fleet.configures(), site.helper_runs().len()), (0, 0));
@@ -74,8 +77,12 @@ fn acknowledgements_state_the_effect() {
         let (site, _fleet) = Site::running(json!({}), 3, |_| ()).await;
 
         says(&site, "resume", "nothing to resume").await;
-        says(&site, "pause", "provisioning and renewal paused, with no attempt in progress; now paused by")
-            .await;
+        says(
+            &site,
+            "pause",
+            "provisioning and renewal paused, with no attempt in progress\n  servers in service keep",
+        )
+        .await;
         says(&site, "pause", "already paused for this reason").await;
         says(&site, "reprovision --all", "3 requests queued until the instance is working again").await;
         says(&site, "reprovision --cancel --dry-run", "would cancel 3 requests").await;
@@ -105,7 +112,7 @@ fn server_with_two_problems_counts_once() {
         sleep(Duration::from_secs(2)).await;
         assert_eq!(
             headline(&site).await,
-            "4 of 5 servers need attention (cannot be renewed, provisioning fails)"
+            "4 of 5 servers need attention (cannot be renewed, cannot be provisioned)"
         );
     });
 }

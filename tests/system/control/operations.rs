@@ -39,12 +39,15 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     let ran = run(&["pause", "--reason", "the move", "--instance", TWO]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert!(ran.out.starts_with(&format!("{TWO}: provisioning and renewal paused")), "{}", ran.out);
-    assert!(ran.out.contains("; now paused by ann@"), "{}", ran.out);
-    assert!(ran.out.contains("because the move"), "{}", ran.out);
+    assert!(ran.out.contains("To end the pause, run: quartermaster resume"), "{}", ran.out);
     let status = run(&["status", "--json"]).await.json();
     assert_eq!(status["answers"][0]["ready"]["role"], "leading");
     assert_eq!(status["answers"][1]["ready"]["role"], "paused");
-    assert!(run(&["status"]).await.out.contains(&format!("{TWO}: paused by ann@")));
+    let shown = run(&["status"]).await.out;
+    assert!(
+        shown.contains(&format!("{TWO}: paused by ann@")) && shown.contains("because the move"),
+        "{shown}"
+    );
 
     // One instance rejects it, the other one accepts it.
     let ran = run(&["discover", "--reason", "x", "--who", "bob"]).await;

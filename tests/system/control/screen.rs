@@ -73,7 +73,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
 
     let wide = shown(&site, "status", 170);
     assert!(
-        wide.starts_with("✗ 9 of 14 servers need attention (provisioning fails)")
+        wide.starts_with("✗ 9 of 14 servers need attention (cannot be provisioned)")
             && wide.contains("\n  serving 5   retrying 9\n"),
         "{wide}"
     );

@@ -162,7 +162,7 @@ fn wrong_port(init: &str, collective: &str) {
     site.set("plugin.choria.middleware_hosts", &site.broker);
     site.start();
     site.check(2);
-    site.serves_after("earlier, the server went missing after its last configuration");
+    site.serves_after("the server stopped answering after an earlier configuration");
     site.check(1);
     assert_eq!(site.said("Rescuing this server, because its configuration has never connected"), 3);
     site.must("test ! -e /var/lib/quartermaster-rescue/saved");
@@ -207,7 +207,7 @@ fn expiry(init: &str) {
     );
     site.must("systemctl start broker quartermaster quartermaster-rescue.timer");
     site.until("journalctl -t quartermaster-rescue | grep 'Rescuing this server, because its credentials'");
-    site.serves_after("credentials had expired, and it entered provisioning mode");
+    site.serves_after("credentials had expired, then it reappeared in provisioning mode");
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn crash(unit: &str) {
 
     site.set(INTERVAL, "1");
     site.until("systemctl start quartermaster-rescue; test -e /var/lib/quartermaster-rescue/saved");
-    site.serves_after("earlier, the server went missing after its last configuration");
+    site.serves_after("the server stopped answering after an earlier configuration");
 }
 
 #[test]

@@ -43,7 +43,10 @@ impl ForecastCounts {
         let is_serving = record.phase() == RecordPhase::Serving;
         self.summary.retired += usize::from(record.is_retired());
         self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
-        self.summary.silent += usize::from(is_serving && state.fleet_scan.silent.contains(host));
+        if is_serving && state.fleet_scan.silent.contains(host) {
+            self.summary.silent += 1;
+            self.summary.silent_example.get_or_insert_with(|| host.to_string());
+        }
         self.attention.examine(state, host, record, now.seconds());
         // The other figures only concern servers that have the configuration that we last sent, in a monitored network.
         // That excludes those that are being reprovisioned, are lost or are retired.

@@ -12,15 +12,12 @@ use quartermaster_proto::choria::Identity;
 use super::conditions::{ConditionState, Support, UnknownReason};
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
-use crate::model::{PreflightOutcome, PreflightReason, PreflightResult};
+use crate::model::{PreflightOutcome, PreflightReason, PreflightResult, RESET_SERVER};
 use crate::renewal::decision::{FleetState, RenewalDecision, WaitReason};
+use crate::renewal::failure_limit::{HOW_A_STOP_ENDS, RenewalStop};
 use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest};
 use crate::servers::time::{UnixMillis, UnixSeconds};
-
-const PREFLIGHT_FAILS: &str = "the preflight check predicts that reprovisioning would fail, and \
-    `quartermaster diff` shows why. --force overrides the check, but can lock servers out";
-const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 
 /// What `reprovision` does with a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,12 +133,9 @@ impl<'a> Assessment<'a> {
         fleet: &FleetState<'_>,
         now: UnixMillis,
     ) -> RequestOutcome {
-        let would_fail = self.server.preflight.is_some_and(PreflightResult::would_fail) && !request.is_forced;
+        let failed_check = self.server.preflight.filter(|result| result.would_fail() && !request.is_forced);
         let decision = self.if_requested(request, fleet, now);
-        let is_stopped = matches!(
-            fleet.pace.wait_reason_for(Some(request), now.seconds()),
-            Some(FleetWaitReason::Stopped(_))
-        );
+        let fleet_wait = fleet.pace.wait_reason_for(Some(request), now.seconds());
 
         match decision {
             RenewalDecision::Wait { because: WaitReason::InProgress, .. }
@@ -157,21 +151,36 @@ impl<'a> Assessment<'a> {
             RenewalDecision::Blocked {
                 because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
             } => RequestOutcome::Blocked(because.to_string()),
-            _ if would_fail => RequestOutcome::Blocked(PREFLIGHT_FAILS.to_owned()),
+            _ if let Some(result) = failed_check => {
+                let cause = result.reason.and_then(PreflightReason::failure_summary);
+                RequestOutcome::Blocked(cause.unwrap_or(&result.detail).to_owned())
+            }
             RenewalDecision::Blocked { because: because @ (Obstacle::DiffIsKnownBad | Obstacle::Cloned) } => {
                 RequestOutcome::Blocked(because.to_string())
             }
             // A new request resets the retries after a rollback, so that obstacle ends.
             RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
             | RenewalDecision::Wait { because: WaitReason::Fleet(_), .. }
-                if is_stopped =>
+                if let Some(FleetWaitReason::Stopped(stop)) = &fleet_wait =>
             {
-                RequestOutcome::Blocked(RENEWAL_STOPPED.to_owned())
+                RequestOutcome::Blocked(self.why_blocked_during(stop))
             }
             RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
             | RenewalDecision::Wait { .. }
             | RenewalDecision::Reprovision { .. } => RequestOutcome::Planned,
             RenewalDecision::Blocked { because } => RequestOutcome::Refused(because.to_string()),
+        }
+    }
+
+    /// Why a request waits while renewal is stopped. The end of the stop would not help a server that did not come
+    /// back, so such a server gets its own reason.
+    fn why_blocked_during(&self, stop: &RenewalStop) -> String {
+        match self.out_of_service {
+            Some(Obstacle::OutOfService(why)) if self.server.record.phase() == RecordPhase::Lost => format!(
+                "the server is out of service ({why}), so the request cannot reach it. To bring it back, log in to \
+                 it, {RESET_SERVER}"
+            ),
+            _ => format!("reprovisioning is stopped, because {}. {HOW_A_STOP_ENDS}", stop.cause()),
         }
     }
 

@@ -211,7 +211,7 @@ impl ServerStore {
         if let Some(brokers) = &placement.undeclared_brokers
             && record.failure_kind == Some(RecordFailureKind::NoAnswer)
         {
-            return Some(format!("{NOT_SEEN}; no network in `fleet.networks` has its broker {brokers}"));
+            return Some(format!("no answer since its restart with the unknown broker {brokers}"));
         }
 
         let network = placement.network.as_ref()?;
@@ -269,10 +269,7 @@ impl ServerStore {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }
             (RecordPhase::Serving, _) if let Some(rescue) = record.rescue() => {
-                return Some(format!(
-                    "back in service, so no action is needed; earlier, {}",
-                    rescue.cause.note()
-                ));
+                Some(rescue.cause.recovery_note())
             }
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
