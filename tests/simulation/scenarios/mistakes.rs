@@ -379,9 +379,8 @@ fn commands_during_a_stop_say_what_is_queued() {
         assert!(said.contains("1 server blocked for now") && !said.contains("skipped"), "{said}");
         assert!(said.contains("reprovisioning is stopped, because 5 servers failed"), "{said}");
 
-        let said = site.command("reprovision lon* --dry-run --reason test").await.out;
-        let about_lost = said.lines().find(|line| line.contains("5 servers blocked for now"));
-        assert!(about_lost.is_some_and(|line| line.contains("): the server is out of service")), "{said}");
+        let said = site.command("reprovision lon1.example.net --dry-run --reason test").await.out;
+        assert!(said.contains("(lon1.example.net): the server is out of service"), "{said}");
 
         site.order("pause").await;
         assert!(site.order("resume").await.contains(": pause ended; renewal is still stopped"));

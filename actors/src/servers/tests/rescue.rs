@@ -55,7 +55,7 @@ fn new_revision_ends_withholding() {
 
             let record = site.tracker().store.record(&host(0)).unwrap();
             assert_eq!(record.state, HostState::Serving);
-            assert!(record.note.unwrap().contains("without a reprovision request"));
+            assert!(record.note.unwrap().contains("reappeared in provisioning mode"));
         });
     }
 }
