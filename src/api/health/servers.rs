@@ -506,7 +506,7 @@ impl<'a> ServerFigures<'a> {
                 "to list them, run: quartermaster hosts --state unconfirmed".to_owned()
             } else {
                 format!(
-                    "the filter for expired credentials also lists these servers, so to see them, run: {LIST_EXPIRED}"
+                    "to list all servers that are out of service or whose credentials have expired, run: {LIST_EXPIRED}"
                 )
             };
             let is_listed =
