@@ -377,6 +377,10 @@ fn commands_during_a_stop_say_what_is_queued() {
         let said = site.command("reprovision ams1.example.net --reason test").await.out;
         assert!(said.contains(": 1 request queued, but no server can be reprovisioned now"), "{said}");
         assert!(said.contains("1 server blocked for now") && !said.contains("skipped"), "{said}");
+        assert!(said.contains("reprovisioning is stopped, because 5 servers failed"), "{said}");
+
+        let said = site.command("reprovision lon1.example.net --dry-run --reason test").await.out;
+        assert!(said.contains("(lon1.example.net): the server is out of service"), "{said}");
 
         site.order("pause").await;
         assert!(site.order("resume").await.contains(": pause ended; renewal is still stopped"));
