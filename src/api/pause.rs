@@ -78,8 +78,10 @@ pub(super) async fn pause(
             "provisioning and renewal paused; {}",
             counted(
                 attempts,
-                "attempt in progress stops, unless its server already has the new configuration",
-                "attempts in progress stop, unless their servers already have the new configuration"
+                "server was being provisioned, and may still restart; `quartermaster hosts --state provisioning` \
+                 lists it until its attempt has stopped or finished",
+                "servers were being provisioned, and may still restart; `quartermaster hosts --state provisioning` \
+                 lists them until their attempts have stopped or finished"
             )
         ),
     };

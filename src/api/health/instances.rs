@@ -84,8 +84,9 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<HealthProblem> {
         None => problem,
     };
     Some(problem.fix(if pause.who == PausedBy::JOURNAL {
-        "Quartermaster may have lost recent changes. If you removed servers or canceled invitations lately, do that \
-         again (see docs/production.md). Check that `quartermaster hosts` lists only your own servers, then run: \
+        "Quartermaster may have lost recent changes. If `quartermaster hosts` lists a server that you have \
+         decommissioned, run `quartermaster remove NAME --reason REASON` again. If `quartermaster invitations` lists a \
+         join token that you have withdrawn, run `quartermaster uninvite ID --reason REASON` again. Then run: \
          quartermaster resume --reason checked"
     } else {
         "once the reason for the pause is gone, run: quartermaster resume --reason REASON"
