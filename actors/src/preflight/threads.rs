@@ -1,33 +1,12 @@
-//! Spreads preflight checks over the cores, for the forecast of an instance and for commands that preview rules.
+//! Spreads a command's preflight checks over the cores, as the forecast of an instance does.
 
 use std::sync::Arc;
 
-use futures::FutureExt as _;
-use futures::future::{RemoteHandle, join_all};
-use quartermaster_common::threads::{cores, spawn_blocking};
+use futures::future::join_all;
 
-use super::forecast::port::Decider;
+use super::forecast::threads::{batches_at_once, on_another_thread};
 use super::{PreflightChecker, PreflightInput, PreflightPort as _};
 use crate::model::PreflightResult;
-
-const MAX_THREADS: usize = 4;
-
-/// How many batches are checked at once. One, if more would multiply the load on the helper or the inventory.
-pub(super) fn batches_at_once(decider: Option<Decider>) -> usize {
-    match decider {
-        Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)) => 1,
-        Some(Decider::Rules | Decider::Helper) | None => cores().min(MAX_THREADS),
-    }
-}
-
-/// Dropping the handle cancels the work, so the thread doesn't outlive this runtime.
-pub(super) fn on_another_thread<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> RemoteHandle<T> {
-    let (work, handle) = work.remote_handle();
-    spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
-    handle
-}
 
 impl PreflightChecker {
     /// Checks the servers on as many threads as is safe, and returns the results in the same order.

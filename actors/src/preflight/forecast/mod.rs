@@ -23,6 +23,7 @@ mod results;
 pub(crate) mod selection;
 mod summary;
 mod sweep;
+pub(crate) mod threads;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ use self::results::{CheckTrigger, FinishedBatch};
 use self::selection::KeptSelections;
 use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
-use super::threads::{batches_at_once, on_another_thread};
+use self::threads::{batches_at_once, on_another_thread};
 use crate::model::PreflightResult;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixMillis;
