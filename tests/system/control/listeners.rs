@@ -10,13 +10,13 @@ use crate::support::site::{PATIENCE, Site};
 
 /// Pings the instance until it names these instances.
 async fn wait_for_names(client: &async_nats::Client, instance: &str, names: &Value) {
-    let named = async {
+    let asking = async {
         while ask(client, &format!("quartermaster.ping.{instance}"), json!({})).await.0["instances"] != *names
         {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, named)
+    tokio::time::timeout(PATIENCE, asking)
         .await
         .unwrap_or_else(|_| panic!("the instance never names {names}"));
 }
