@@ -95,11 +95,11 @@ test-long: $(if $(TEST_ARGS),,simulate)
 	  QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
 
 # What a change must pass before it is read: format, lints, documentation, licences and advisories.
-# With `--examples`, the dependencies have the same features for `doc` as for `clippy`, and are checked only once.
+# With an example, the dependencies have the same features for `doc` as for `clippy`, and are checked only once.
 check:
 	$(CARGO) fmt --all --check
 	@if command -v gofmt >/dev/null; then unformatted="$$(gofmt -l tests/choria/lab)" && test -z "$$unformatted" || { echo "gofmt: $$unformatted"; exit 1; }; fi
 	$(CARGO) clippy $(WORKSPACE) --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(WORKSPACE) --lib --examples --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(WORKSPACE) --lib --example counter-provider --example provision-provider --no-deps --document-private-items
 	@tools/lint
 	@tools/deny
