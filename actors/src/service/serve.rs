@@ -185,7 +185,9 @@ impl RequestServer {
             }
 
             let listeners = self.service.settings.listeners.as_ref();
-            if listeners.is_some_and(|listeners| listeners.note_request(request.reply.as_deref())) {
+            // An unlisted service answers no roll call, because only its handler knows who may ask.
+            let reply = request.reply.as_deref().filter(|_| self.service.is_listed);
+            if listeners.is_some_and(|listeners| listeners.note_request(reply)) {
                 let own = serde_json::to_vec(&self.service.listener()).unwrap_or_default();
                 respond(session.as_ref(), request.reply, EndpointReply::Answer(own.into())).await;
                 continue;
