@@ -146,7 +146,7 @@ pub(super) fn write_machine(out: &mut String, host: &HostView, is_removed: bool)
         Some(key) => writeln!(out, "  the name is bound to the host key {key}"),
         // The server has not been asked for its key yet.
         None if host.state == HostState::Waiting => Ok(()),
-        None => writeln!(out, "  no SSH host key is recorded for this name yet"),
+        None => writeln!(out, "  the name is not bound to a host key"),
     };
     if !machine.labels.is_empty() {
         let _ = writeln!(out, "  labels: {}", format_labels(&machine.labels));

@@ -298,3 +298,21 @@ fn damaged_journal_pauses_a_cluster_that_has_lost_its_bucket() {
         assert!(why.as_str().is_some_and(|why| why.contains("removals")), "{why}");
     });
 }
+
+#[test]
+fn unconfirmed_server_has_a_verified_key_but_no_binding() {
+    simulate(async {
+        let mut site = Site::new(json!({})).with_journals();
+        site.start(0).await;
+        sleep(SOON).await;
+
+        let fleet = site.servers_with("web", 1, |settings| settings.attestation = ATTESTS).await;
+        until(SOON, "it restarts", async || site.host(0, WEB1).await["now"]["state"] == "restarting").await;
+        fleet.power_off(WEB1);
+
+        let shown = site.host(0, WEB1).await;
+        assert!(shown["proven_key"].is_string(), "{shown}");
+        let said = site.command(&format!("host {WEB1}")).await.out;
+        assert!(said.contains("the name is not bound to a host key"), "{said}");
+    });
+}
