@@ -4,21 +4,20 @@
 //! The facts are encrypted with a random key that only their snapshot contains. They can therefore be decrypted
 //! with that snapshot and no other, and need no new encryption when the key of the snapshots changes.
 
-use std::io::Read as _;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use flate2::bufread::DeflateDecoder;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::parse_provisioning;
 use zeroize::Zeroizing;
 
-use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_as_one_value};
+use super::compression::{deflate, inflate};
+use super::keys::{MAX_SEALED, encoded_size, seal_as_one_value};
 use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
-/// The limits [`MAX_SEALED`] and [`MAX_UNCOMPRESSED`], as operators read them. 48 KiB of Base64 hold 36 KiB.
+/// The limits [`MAX_SEALED`] and `MAX_UNCOMPRESSED`, as operators read them. 48 KiB of Base64 hold 36 KiB.
 pub(crate) const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
 /// The associated data of the encryption. It needs no server name, because each key encrypts only one value.
 const LABEL: &str = "facts";
@@ -62,9 +61,8 @@ impl ServerSnapshot {
     pub(super) fn add_facts(&mut self, facts: &[u8]) {
         let Some(compressed) = self.decrypt_facts(facts) else { return };
 
-        let mut inventory = String::with_capacity(4 * compressed.len());
-        let mut decoder = DeflateDecoder::new(compressed.as_slice()).take(MAX_UNCOMPRESSED as u64);
-        if decoder.read_to_string(&mut inventory).is_ok() {
+        let text = inflate(&compressed).map(|mut text| String::from_utf8(std::mem::take(&mut text)));
+        if let Some(Ok(inventory)) = text {
             self.input.inventory = inventory;
             self.forget_facts_key();
         }

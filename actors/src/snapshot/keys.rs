@@ -10,7 +10,6 @@
 //! commands have them too. The instance's *own key* is the key of its journal (its local database). Decryption tries
 //! all keys, so that a secret can be rotated.
 
-use std::io::Read as _;
 use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -18,8 +17,6 @@ use std::sync::{Arc, OnceLock};
 use aws_lc_rs::pbkdf2;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use flate2::Compression;
-use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use quartermaster_kit::json;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::envelope::wipe;
@@ -28,6 +25,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::compression::{deflate, inflate};
 use super::facts::seal_apart;
 use super::{SealedFacts, ServerSnapshot};
 use crate::journal::{Seal, existing_key};
@@ -35,8 +33,6 @@ use crate::journal::{Seal, existing_key};
 /// Maximum size of an encrypted snapshot, in bytes of Base64. With the rest of the server's record, it fits into a
 /// bucket for values of 64 KiB.
 pub(super) const MAX_SEALED: usize = 48 << 10;
-/// Maximum size before compression, in bytes.
-pub(super) const MAX_UNCOMPRESSED: usize = 1 << 20;
 /// 100,000 rounds, because the secret may be a password, and running servers may be able to read what was
 /// encrypted with it.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
@@ -402,21 +398,8 @@ fn compress(value: &impl Serialize) -> Option<Zeroizing<Vec<u8>>> {
     compressed
 }
 
-/// `None` if the text exceeds [`MAX_UNCOMPRESSED`].
-pub(super) fn deflate(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-    if text.len() > MAX_UNCOMPRESSED {
-        return None;
-    }
-
-    let mut compressed = Zeroizing::new(Vec::with_capacity(text.len()));
-    // Level 1 has no dynamic Huffman codes, and makes facts a quarter larger.
-    DeflateEncoder::new(text, Compression::new(2)).read_to_end(&mut compressed).ok()?;
-    Some(compressed)
-}
-
 fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> Option<T> {
-    let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
-    DeflateDecoder::new(compressed).take(MAX_UNCOMPRESSED as u64).read_to_end(&mut text).ok()?;
+    let text = inflate(compressed)?;
     let value = serde_json::from_slice(&text).ok();
     wipe(text);
     value

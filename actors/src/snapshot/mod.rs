@@ -6,6 +6,7 @@
 //! Facts and provisioning.jwt may be secret, so a snapshot is encrypted (*sealed*) wherever it is stored or sent
 //! (`keys.rs`). The facts are most of its size, and are stored separately (`facts.rs`).
 
+mod compression;
 mod facts;
 mod fingerprint;
 mod in_journal;
