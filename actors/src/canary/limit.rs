@@ -96,37 +96,38 @@ struct Tally {
 
 impl CanaryLimit {
     fn tally(&self, now: UnixMillis, settings: &CanarySettings) -> Tally {
-        let confirmed = self.results.values().filter(|result| result.is_confirmed());
+        let confirmed = self.results.finished().filter(|result| result.is_confirmed());
         let times = confirmed.clone().map(|result| result.at.since(result.provisioning.started));
         // A server that turned up after it was lost says nothing about the usual time. Until a time is known, all open
         // provisionings count as slow.
         let slowest = times.filter(|took| *took <= settings.confirm_within).max();
-        let is_slow = |result: &&ProvisioningResult| {
-            result.is_under_way() && Some(now.since(result.provisioning.started)) > slowest
-        };
+        let is_slow = |result: &&ProvisioningResult| Some(now.since(result.provisioning.started)) > slowest;
 
         Tally {
             confirmed: confirmed.count(),
             lost: self.results.lost(),
-            slow: self.results.values().filter(is_slow).count(),
+            slow: self.results.values().take_while(is_slow).filter(|result| result.is_under_way()).count(),
         }
     }
 
     /// How many servers may be unconfirmed.
     pub(crate) fn limit(&self, now: UnixMillis, settings: &CanarySettings) -> usize {
-        let recent = self.confirmations.iter().map(|(at, _)| *at);
-        let recent = recent.filter(|at| now.since(*at) < settings.confirm_within);
+        // This runs for each change of a server, and a large fleet has thousands of confirmations.
+        let times = self.confirmations.iter().map(|(at, _)| *at);
+        let outdated = times.clone().take_while(|at| now.since(*at) >= settings.confirm_within).count();
+        let recent = self.confirmations.len() - outdated;
 
         // A loss only shows after `confirm_within`. Until then, the confirmations of a revision that works for most
         // servers would raise the limit without end. So while the slow servers would cause a pause, only the
         // confirmations from before the first of them are evidence.
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
-        let is_in_doubt =
-            settings.is_too_many(lost + slow, confirmed.max(recent.clone().count()) + lost + slow);
+        let is_in_doubt = settings.is_too_many(lost + slow, confirmed.max(recent) + lost + slow);
         let first_doubt = self.results.values().find(|result| result.is_lost() || result.is_under_way());
         let until = first_doubt.filter(|_| is_in_doubt).map(|result| result.provisioning.started);
 
-        let evidence = recent.filter(|at| until.is_none_or(|until| *at <= until)).count();
+        let enough = settings.max_unconfirmed.div_ceil(SLOTS_PER_CONFIRMATION);
+        let evidence = until
+            .map_or(recent, |until| times.skip(outdated).take(enough).take_while(|at| *at <= until).count());
         (evidence * SLOTS_PER_CONFIRMATION).max(settings.initial_limit).min(settings.max_unconfirmed)
     }
 

@@ -164,6 +164,11 @@ impl ProvisioningResults {
         self.ordered.values()
     }
 
+    /// The results that are not under way. They are mostly the oldest, so few others are visited.
+    pub(crate) fn finished(&self) -> impl Iterator<Item = &ProvisioningResult> + Clone {
+        self.values().filter(|result| !result.is_under_way()).take(self.ordered.len() - self.under_way)
+    }
+
     pub(crate) const fn lost(&self) -> usize {
         self.lost
     }
