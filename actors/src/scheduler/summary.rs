@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use itertools::{EitherOrBoth, Itertools as _};
 use quartermaster_proto::choria::Identity;
 
 use super::{Departure, Roster, RosterEntry, Scheduler, ServerState};
@@ -132,17 +133,17 @@ impl Fleet<'_> {
     /// First the servers in the roster, and then those that only have a record. Records that may be stale are left
     /// out, unless `with_stale` is true.
     pub(super) fn servers(&self, with_stale: bool) -> impl Iterator<Item = ServerSummary<'_>> {
-        let in_roster =
-            self.roster.entries().filter(|(_, entry)| !entry.is_hidden).map(move |(name, entry)| {
-                ServerSummary::new(
-                    name,
-                    Some(entry),
-                    self.state.records.get(name).map(|record| (record, self)),
-                )
-            });
-        let records = (self.are_records_current || with_stale).then(|| self.records()).into_iter().flatten();
+        let entries = self.roster.entries().filter(|(_, entry)| !entry.is_hidden);
+        let joined = entries.merge_join_by(self.state.records.all(), |(name, _), (other, _)| name.cmp(other));
 
-        in_roster.chain(records.filter(|server| self.entry(server.name).is_none()))
+        joined.filter_map(move |sources| match sources {
+            EitherOrBoth::Both((name, entry), (_, record)) => {
+                Some(ServerSummary::new(name, Some(entry), Some((record, self))))
+            }
+            EitherOrBoth::Left((name, entry)) => Some(ServerSummary::new(name, Some(entry), None)),
+            EitherOrBoth::Right((name, record)) => (self.are_records_current || with_stale)
+                .then(|| ServerSummary::new(name, None, Some((record, self)))),
+        })
     }
 
     /// The records that other instances have too, with nothing but their own state.

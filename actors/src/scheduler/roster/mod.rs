@@ -31,7 +31,7 @@ mod settings;
 mod sightings;
 mod timeouts;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,8 +62,6 @@ const UPDATE_GRACE: Duration = Duration::from_secs(10);
 const UNFINISHED_GRACE: Duration = Duration::from_mins(15);
 /// Maximum duration of one discovery. All replies to it arrive within this time.
 const MAX_DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// The map of servers may always keep this much unused capacity.
-const SPARE_CAPACITY: usize = 4096;
 
 /// A server whose attempt may start now.
 #[derive(Debug)]
@@ -96,8 +94,9 @@ pub struct Roster {
     settings: RosterSettings,
     /// Looks up which servers are being reprovisioned.
     pub(super) reprovisions: OpenReprovisions,
-    /// Boxed, because the table has up to twice as many places as entries, and is copied when it grows.
-    hosts: HashMap<Identity, Box<RosterEntry>>,
+    /// Ordered like the records, so that both can be read side by side. Boxed, because the map has up to twice as
+    /// many places as entries.
+    hosts: BTreeMap<Identity, Box<RosterEntry>>,
     queue: Queue,
     /// The servers' timeouts, earliest first.
     due: BTreeSet<(Instant, Identity)>,
@@ -133,7 +132,7 @@ impl Roster {
         Self {
             settings,
             reprovisions: OpenReprovisions::default(),
-            hosts: HashMap::new(),
+            hosts: BTreeMap::new(),
             queue: Queue::default(),
             due: BTreeSet::new(),
             attempts: HashMap::new(),
@@ -421,11 +420,6 @@ impl Roster {
         self.remove_from_counts(identity);
         if let Some((identity, _)) = self.hosts.remove_entry(identity) {
             self.removed.push(identity);
-        }
-
-        // A map does not shrink by itself.
-        if self.hosts.capacity() > 4 * self.hosts.len() + SPARE_CAPACITY {
-            self.hosts.shrink_to(2 * self.hosts.len());
         }
     }
 
