@@ -14,7 +14,7 @@ use quartermaster_actors::model::{
     InvalidSelector, PreflightGroup, PreflightOutcome, PreflightResult, SelectionError, Selectors,
     policy_warnings,
 };
-use quartermaster_actors::preflight::{ConfirmedDestinations, PreflightInput, PreflightPort as _};
+use quartermaster_actors::preflight::{PreflightInput, PreflightPort as _};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
@@ -24,12 +24,12 @@ use serde_json::json;
 
 use super::ask::{AskFault, InstanceFault, Instances};
 use super::candidate::{Candidate, CandidateError};
+use super::snapshots::SnapshotPages;
 use super::{AccessArgs, show};
 use crate::api::client::InstanceReplies;
 use crate::api::{
     ADMIN_DIFF, DiffPage, HealthProblem, ProblemKind, ProblemLevel, RequestFields, SELECT, SINCE_MS,
-    SLOW_PAGE_WITHIN, SnapshotsPage, UnreadableRows, selector_texts, selects_by_column, servers,
-    without_columns,
+    SLOW_PAGE_WITHIN, UnreadableRows, selector_texts, selects_by_column, servers, without_columns,
 };
 use crate::config::initialised_file;
 use crate::daemon::preflight::candidate_checker;
@@ -315,38 +315,30 @@ impl FleetDiff {
         instances: &Instances<'_>,
     ) -> Result<(), DiffError> {
         let selectors = Selectors::parse(&selector_texts(fields).map(str::to_owned).collect::<Vec<_>>())?;
-        let mut fields = without_columns(fields);
-        let mut cases = Vec::new();
-        // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
-        let mut bindings = BTreeMap::new();
-        let mut confirmed = ConfirmedDestinations::default();
-        let state_dir = loop {
-            let page: SnapshotsPage =
-                instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
-            confirmed = page.confirmed_destinations.unwrap_or(confirmed);
-            for host in page.hosts {
-                let snapshot = host.snapshot_with_facts();
-                bindings.insert(host.name.clone(), host.binding);
-                cases.push(PreflightInput { host: host.name, snapshot, term: host.term });
-            }
+        let mut pages = SnapshotPages::new(instances, instance, without_columns(fields));
+        // Columns are only known once the rows of all servers have been looked up.
+        let mut cases = pages.fetch(if selectors.has_columns() { usize::MAX } else { BATCH_SIZE }).await?;
+        let confirmed = pages.confirmed.take().unwrap_or_default();
 
-            let Some(next) = page.next else { break page.state_dir };
-            fields.insert("after".to_owned(), next.into());
-        };
-
-        let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
+        let bindings = Arc::clone(&pages.bindings);
+        let binding_of =
+            Box::new(move |name: &Identity| bindings.lock().get(name).cloned().unwrap_or_default());
         let preflight_checker = Arc::new(candidate_checker(
             &candidate.config,
             candidate.decider(),
             binding_of,
-            state_dir.as_deref(),
+            pages.state_dir.as_deref(),
         ));
 
         // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
-        let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
-        if first.is_some_and(|(host, sealed)| preflight_checker.keys().open(host, sealed).is_none()) {
-            return Err(DiffError::Undecryptable { instance: instance.to_owned() });
-        }
+        let require_key = |cases: &[PreflightInput]| {
+            let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
+            if first.is_some_and(|(host, sealed)| preflight_checker.keys().open(host, sealed).is_none()) {
+                return Err(DiffError::Undecryptable { instance: instance.to_owned() });
+            }
+            Ok(first.is_some())
+        };
+        let mut has_key = require_key(&cases)?;
 
         // Columns are those of the previewed inventory, so that the selectors match what they will match later.
         if selectors.has_columns() {
@@ -359,11 +351,20 @@ impl FleetDiff {
             cases.retain(|case| selected.hosts.contains(&case.host));
         }
 
-        for batch in cases.chunks(BATCH_SIZE) {
-            for (case, mut result) in batch.iter().zip(preflight_checker.check_on_threads(batch).await) {
-                confirmed.correct(&case.host, &mut result);
-                self.results.insert(case.host.to_string(), result.with_policy_diffs());
-            }
+        while !cases.is_empty() {
+            let checking = async {
+                for batch in cases.chunks(BATCH_SIZE) {
+                    for (case, mut result) in
+                        batch.iter().zip(preflight_checker.check_on_threads(batch).await)
+                    {
+                        confirmed.correct(&case.host, &mut result);
+                        self.results.insert(case.host.to_string(), result.with_policy_diffs());
+                    }
+                }
+            };
+            let (next, ()) = tokio::join!(pages.fetch(BATCH_SIZE), checking);
+            cases = next?;
+            has_key = has_key || require_key(&cases)?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ mod input;
 mod reprovision;
 mod route;
 mod show;
+mod snapshots;
 mod status;
 mod watch;
 

@@ -136,7 +136,17 @@ pub(super) fn readable<T: DeserializeOwned>(replies: &InstanceReplies) -> impl I
 }
 
 fn read<T: DeserializeOwned>(body: &Value) -> Result<T, serde_json::Error> {
-    serde_json::from_value(escaped(body))
+    if is_plain(body) { T::deserialize(body) } else { serde_json::from_value(escaped(body)) }
+}
+
+/// Whether [`escaped`] would change nothing, so that a long list of servers need not be copied.
+fn is_plain(value: &Value) -> bool {
+    match value {
+        Value::String(text) => plain_text(text, false) == *text,
+        Value::Array(items) => items.iter().all(is_plain),
+        Value::Object(fields) => fields.values().all(is_plain),
+        _ => true,
+    }
 }
 
 /// Escapes control characters in all texts, because other systems supplied them.
