@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::figures::Spread;
 use super::files::set_key;
 use super::measure::{BenchNetwork, BenchRun};
+use super::progress::FleetOutput;
 use crate::stage::{LabError, http_get};
 
 /// How often each is timed. The median counts.
@@ -58,7 +59,21 @@ impl BenchRun<'_> {
         set_key(&setup.network.config, "web", &serde_json::json!({"anonymous_read": true}))
     }
 
-    pub(super) async fn time_commands(&self, setup: &BenchNetwork) -> Result<CommandTimes, LabError> {
+    pub(super) async fn time_commands(
+        &self,
+        setup: &BenchNetwork,
+        fleet: &mut FleetOutput,
+    ) -> Result<Option<CommandTimes>, LabError> {
+        if !self.setting.times_commands {
+            return Ok(None);
+        }
+        fleet.keep_running_during(self.time_all(setup)).await.map(Some)
+    }
+
+    async fn time_all(&self, setup: &BenchNetwork) -> Result<CommandTimes, LabError> {
+        // Some commands refuse to answer until the first preflight checks of all servers are done.
+        self.median_time(setup, "diff").await;
+
         let rules = std::fs::read_to_string(&setup.network.helper).map_err(LabError::setup("the rules"))?;
         std::fs::write(self.dir.join(CANDIDATE), super::diff::changed_rules(&rules))
             .map_err(LabError::setup("the rules"))?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::commands::CommandTimes;
 use super::probe::Latency;
 use super::renewal::RenewalFigures;
 use super::restart::RestartFigures;
@@ -111,6 +112,8 @@ pub(crate) struct RunFigures {
     /// Seconds that `quartermaster diff` took for all servers (`--diff`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) diff_s: Option<f64>,
+    #[serde(skip)]
+    pub(crate) commands: Option<CommandTimes>,
     /// With `--renew`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) renewal: Option<RenewalFigures>,

@@ -147,15 +147,8 @@ impl BenchRun<'_> {
                 read_progress(&mut fleet, children).await?;
             }
             let probe = self.start_provisioner(setup, children).await?;
-            self.follow_fleet(
-                fleet,
-                probe,
-                RunUsage::default(),
-                Some(Delivered::default()),
-                network,
-                children,
-            )
-            .await
+            self.follow_fleet(fleet, probe, RunUsage::default(), Some(Delivered::default()), setup, children)
+                .await
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
@@ -176,7 +169,7 @@ impl BenchRun<'_> {
             let delivered = count_deliveries(&children.broker_monitor_ports).await;
             let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
-            self.follow_fleet(fleet, probe, before, delivered, network, children).await
+            self.follow_fleet(fleet, probe, before, delivered, setup, children).await
         }
     }
 
@@ -406,9 +399,10 @@ impl BenchRun<'_> {
         mut probe: Probe,
         usage_before: RunUsage,
         delivered_before: Option<Delivered>,
-        network: &NetworkFiles,
+        setup: &BenchNetwork,
         children: &mut Children,
     ) -> Result<RunFigures, LabError> {
+        let network = &setup.network;
         let baseline = probe.latest().clone();
         let increase = |probe: &Probe, name: &str| to_count(probe.latest().sum(name) - baseline.sum(name));
         let servers = self.setting.servers as u64;
@@ -501,14 +495,16 @@ impl BenchRun<'_> {
             control_answer: probe.control_answer(),
             diff_s: self.time_diff(network).await?,
             lone_s: late_server.and_then(|late| late.latest.times.start_to_configured_ms).map(seconds),
+            commands: None,
             renewal: None,
             restart: None,
         };
 
+        let commands = self.time_commands(setup, &mut fleet).await?;
         let renewal = self.measure_renewal(network, &mut fleet, children).await?;
         let restart = self.measure_restart(network, &mut fleet, children).await?;
         let duplicate_configures = fleet.latest.totals.repeated_configures;
-        Ok(RunFigures { duplicate_configures, renewal, restart, ..figures })
+        Ok(RunFigures { duplicate_configures, commands, renewal, restart, ..figures })
     }
 }
 

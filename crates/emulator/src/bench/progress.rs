@@ -4,7 +4,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::ChildStdout;
 
 use crate::emulate::ProgressLine;
-use crate::stage::ChildProcess;
+use crate::stage::{ChildProcess, LabError};
 
 /// The output of a fleet that was started with a pipe.
 pub(super) struct FleetOutput {
@@ -13,6 +13,18 @@ pub(super) struct FleetOutput {
 }
 
 impl FleetOutput {
+    /// Runs `work`, and reads the fleet's output meanwhile. The fleet stands still if nobody does.
+    pub(super) async fn keep_running_during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, LabError>>,
+    ) -> Result<T, LabError> {
+        let read_all = async { while self.next().await {} };
+        tokio::select! {
+            result = work => result,
+            () = read_all => Err(LabError::Ended { how: "the emulator exited during the measurement".to_owned(), log: Vec::new() }),
+        }
+    }
+
     pub(super) fn of(fleet: &mut ChildProcess) -> Option<Self> {
         Some(Self { lines: BufReader::new(fleet.stdout()?).lines(), latest: ProgressLine::default() })
     }

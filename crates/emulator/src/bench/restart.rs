@@ -55,14 +55,7 @@ impl BenchRun<'_> {
             return Ok(None);
         }
 
-        // The fleet stands still if nobody reads its output.
-        let read_all = async { while fleet.next().await {} };
-        tokio::select! {
-            figures = self.restart(network, children) => figures.map(Some),
-            () = read_all => {
-                Err(LabError::Ended { how: "the emulator exited during the restart".to_owned(), log: Vec::new() })
-            }
-        }
+        fleet.keep_running_during(self.restart(network, children)).await.map(Some)
     }
 
     async fn restart(

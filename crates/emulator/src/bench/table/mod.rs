@@ -13,7 +13,6 @@ use quartermaster_common::exit::Exit;
 
 use self::columns::FigureColumn;
 use self::rows::{FigureRow, FigureTable, MeasuredProgram};
-use super::commands::CommandTimes;
 use super::figures::Spread;
 use super::report::{MachineInfo, Versions};
 use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, split_command};
@@ -90,7 +89,6 @@ struct MeasuredRow<'a> {
     programs: BenchPrograms,
     other_provisioner: Option<&'a [String]>,
     runs: Vec<RunFigures>,
-    commands: Vec<CommandTimes>,
 }
 
 /// `first` is the text of the first two headings.
@@ -127,7 +125,7 @@ fn print_ratios(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
 
 /// Prints a column for each row, if the table has timed commands.
 fn print_commands(rows: &[MeasuredRow<'_>]) {
-    let Some(timed) = rows.iter().find_map(|row| row.commands.first()) else { return };
+    let Some(timed) = rows.iter().find_map(|row| row.runs.first()?.commands.as_ref()) else { return };
     let heads: Vec<_> = rows
         .iter()
         .map(|MeasuredRow { row, .. }| format!("{}, {} servers", row.title(), row.setting.servers))
@@ -136,7 +134,8 @@ fn print_commands(rows: &[MeasuredRow<'_>]) {
 
     for (index, (what, _)) in timed.iter().enumerate() {
         let cell = |row: &MeasuredRow<'_>| {
-            let seconds: Option<Vec<_>> = row.commands.iter().map(|times| times.get(index)?.1).collect();
+            let seconds: Option<Vec<_>> =
+                row.runs.iter().map(|run| run.commands.as_ref()?.get(index)?.1).collect();
             seconds
                 .map_or_else(|| "failed".to_owned(), |seconds| format!("{:.2}", Spread::of(seconds).median))
         };
@@ -196,21 +195,13 @@ impl Tables {
                 (MeasuredProgram::Choria, _, Some(command)) => (current, Some(command)),
                 _ => continue,
             };
-            rows.push(MeasuredRow {
-                row,
-                programs,
-                other_provisioner,
-                runs: Vec::new(),
-                commands: Vec::new(),
-            });
+            rows.push(MeasuredRow { row, programs, other_provisioner, runs: Vec::new() });
         }
 
         // The rows alternate, so that a change in the machine's speed affects all rows alike.
         for _ in 0..args.runs {
-            for MeasuredRow { row, programs, other_provisioner, runs, commands } in &mut rows {
-                let (figures, times) = self.measure(programs, &row.setting, *other_provisioner).await?;
-                runs.push(figures);
-                commands.extend(times);
+            for MeasuredRow { row, programs, other_provisioner, runs } in &mut rows {
+                runs.push(self.measure(programs, &row.setting, *other_provisioner).await?);
             }
         }
 
@@ -227,21 +218,16 @@ impl Tables {
         programs: &BenchPrograms,
         setting: &BenchSetting,
         other_provisioner: Option<&[String]>,
-    ) -> Result<(RunFigures, Option<CommandTimes>), LabError> {
+    ) -> Result<RunFigures, LabError> {
         let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
         let mut run = BenchRun { programs, setting, other_provisioner, dir: &dir, view: &mut view };
         let setup = run.set_up_network(&mut self.children).await?;
         let figures = run.measure(&setup, &mut self.children).await;
-        let times = if setting.times_commands && figures.is_ok() {
-            Some(run.time_commands(&setup).await)
-        } else {
-            None
-        };
         self.children.stop().await;
         self.children = Children::default();
         let figures = figures?;
         if figures.is_complete() && (figures.duplicate_configures == 0 || other_provisioner.is_some()) {
-            return Ok((figures, times.transpose()?));
+            return Ok(figures);
         }
         let RunFigures { provisioned, servers, duplicate_configures, .. } = figures;
         let how = format!(
