@@ -53,7 +53,8 @@ pub(crate) type CommandTimes = Vec<(&'static str, Option<f64>)>;
 
 impl BenchRun<'_> {
     pub(super) fn open_pages(&self, setup: &BenchNetwork) -> Result<(), LabError> {
-        if !self.setting.times_commands {
+        // An older build may not know the key. Its pages then count as failed unless they are open by default.
+        if !self.setting.times_commands || self.programs.has_init {
             return Ok(());
         }
         set_key(&setup.network.config, "web", &serde_json::json!({"anonymous_read": true}))
