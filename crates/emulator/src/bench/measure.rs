@@ -500,9 +500,20 @@ impl BenchRun<'_> {
             restart: None,
         };
 
+        self.measure_afterwards(figures, setup, fleet, children).await
+    }
+
+    /// Adds the figures of what the setting asks for once all servers are in service.
+    async fn measure_afterwards(
+        &mut self,
+        figures: RunFigures,
+        setup: &BenchNetwork,
+        mut fleet: FleetOutput,
+        children: &mut Children,
+    ) -> Result<RunFigures, LabError> {
         let commands = self.time_commands(setup, &mut fleet).await?;
-        let renewal = self.measure_renewal(network, &mut fleet, children).await?;
-        let restart = self.measure_restart(network, &mut fleet, children).await?;
+        let renewal = self.measure_renewal(&setup.network, &mut fleet, children).await?;
+        let restart = self.measure_restart(&setup.network, &mut fleet, children).await?;
         let duplicate_configures = fleet.latest.totals.repeated_configures;
         Ok(RunFigures { duplicate_configures, commands, renewal, restart, ..figures })
     }
