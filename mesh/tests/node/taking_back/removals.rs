@@ -239,6 +239,8 @@ async fn fixed_mesh_has_the_same_choices() {
     site.0.sh("rm web1/root/etc/main");
     site.0.ok("assign web1 web --module full.json --templates templates").await;
     site.has_files("ours").await;
+    // The file appears before the engine has recorded its change, and a restarted engine would undo that.
+    site.report_with(r#""path":"/etc/main""#).await;
     site.0.kill("engine");
     site.0.ok("assign web1 web --module empty.json --templates templates --keep-files").await;
     site.0
