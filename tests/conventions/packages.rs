@@ -97,8 +97,7 @@ pub fn tree_of_kit() -> BTreeSet<String> {
 ///
 /// Cargo gives a package the features that any dev-dependency asks for, also in the binaries that the tests start.
 /// Before you add a line, read the code behind the feature. Otherwise replace the dependency that enables it.
-const TEST_ONLY_FEATURES: [(&str, &str, &str); 11] = [
-    ("either", "use_std", "it is another name for `std`, which the packaged build has"),
+const TEST_ONLY_FEATURES: [(&str, &str, &str); 10] = [
     ("quartermaster", "otel", "it only enables `quartermaster-common/otel`"),
     ("quartermaster-actors", "testing", "it adds fakes, and messages that only tests send"),
     ("quartermaster-common", "otel", "it adds no tracing layer unless the environment names a collector"),
