@@ -3,7 +3,7 @@
 //!
 //! An instance takes a *roll call* when it has subscribed: it pings all instances, with its own name in the reply
 //! subject. So the newcomer learns of the others, and they of it. Operators' requests cause further roll calls, which
-//! drop the instances that have stopped, and find those that a broker outage had hidden.
+//! find those that a broker outage had hidden.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::broker::{LinkHandle, client_of};
 
 /// The reply subject of a roll call continues with the ID and the name of the instance.
 const INBOX: &str = "_INBOX.roll-call.";
-/// How long a roll call collects replies. Instances are only dropped from the list after this time.
+/// How long a roll call collects replies.
 const REPLIES_WITHIN: Duration = Duration::from_secs(2);
 /// Time for the broker to refuse the subscriptions of the service.
 const REFUSALS_WITHIN: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ pub struct Listeners {
 
 #[derive(Default)]
 struct HeardInstances {
-    /// The result of the last roll call. `None` until one has succeeded on this connection.
+    /// The result of the roll calls so far. `None` until one has succeeded on this connection.
     earlier: Option<BTreeSet<Listener>>,
     since: BTreeSet<Listener>,
 }
@@ -106,10 +106,19 @@ impl Listeners {
         None
     }
 
-    /// If an instance hasn't heard itself, the silence of others says nothing.
+    /// A silent instance may only be cut off, so its name stays unless another process has answered to it. An
+    /// instance that hasn't heard itself has learned nothing.
     fn end_roll_call(&self, own: &Listener) {
         let mut heard = self.heard.lock();
-        heard.earlier = Some(std::mem::take(&mut heard.since)).filter(|all| all.contains(own));
+        if !heard.since.contains(own) {
+            return;
+        }
+
+        let mut all = std::mem::take(&mut heard.since);
+        let mut silent = heard.earlier.take().unwrap_or_default();
+        silent.retain(|earlier| all.iter().all(|listener| listener.instance != earlier.instance));
+        all.extend(silent.into_iter().take(MAX_INSTANCES));
+        heard.earlier = Some(all);
     }
 }
 
@@ -119,5 +128,29 @@ struct ForgetOnDrop<'a>(&'a Listeners);
 impl Drop for ForgetOnDrop<'_> {
     fn drop(&mut self) {
         *self.0.heard.lock() = HeardInstances::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_instance_stays_and_a_restarted_one_counts_once() {
+        let listener =
+            |instance: &str, id: &str| Listener { instance: instance.to_owned(), id: id.to_owned() };
+        let listeners = Listeners::default();
+        let roll_call = |replies: &[(&str, &str)]| {
+            for (instance, id) in replies {
+                listeners.add(listener(instance, id));
+            }
+            listeners.end_roll_call(&listener("p1", "a"));
+            listeners.names().map(|names| names.join(" "))
+        };
+
+        assert_eq!(roll_call(&[]), None);
+        assert_eq!(roll_call(&[("p1", "a"), ("p2", "b")]).unwrap(), "p1 p2");
+        assert_eq!(roll_call(&[("p1", "a")]).unwrap(), "p1 p2");
+        assert_eq!(roll_call(&[("p1", "a"), ("p2", "c")]).unwrap(), "p1 p2");
     }
 }

@@ -22,6 +22,9 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     let (mut one, mut two) = (Instance::start(&site, ONE, ""), Instance::start(&site, TWO, ""));
     one.answers(&client).await;
     two.answers(&client).await;
+    for name in [ONE, TWO] {
+        super::listeners::wait_for_names(&client, name, &serde_json::json!([ONE, TWO])).await;
+    }
     let url = site.broker.url();
     let at = |arguments: &[&str]| -> Vec<String> {
         arguments.iter().copied().chain(["--server", &url, "--timeout", "40s"]).map(str::to_owned).collect()
