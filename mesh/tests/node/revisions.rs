@@ -158,7 +158,12 @@ async fn machines_that_get_the_module_in_a_rollout_get_its_secrets_in_their_turn
     let team = Team::running("").await;
     let _web = four(&team, "1h").await;
     let db = team.machines_in("machines", "db[1-3]", "").await;
-    Fleet::until(3, async || db.joined()).await;
+    // If the rollout finds no db machine online, web1 takes its only place for an hour.
+    Fleet::until(7, async || {
+        let listed = team.json("machine list").await;
+        listed.as_array().unwrap().iter().filter(|machine| machine["online"] == true).count()
+    })
+    .await;
     team.write("two", "two");
     team.write("site/mesh.yaml", "groups: {web: ['web[1-40]'], db: ['db[1-3]']}\nassignments: {'@web': [app], '@db': [app]}\nvalues: {'@web': {app: {title: second}}, '@db': {app: {title: db}}}\n");
     team.ok("apply site --secret own/app/key=two").await;

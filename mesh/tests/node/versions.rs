@@ -8,7 +8,7 @@ use crate::support::{Fleet, Team};
 #[tokio::test]
 async fn machine_of_0_4_is_reported_and_fails_its_turn() {
     let team = Team::running("").await;
-    team.write_app("site", "${config:title}", json!({"min_healthy_time": "0s", "offline_timeout": "1s"}));
+    team.write_app("site", "${config:title}", json!({"min_healthy_time": "0s", "offline_timeout": "1m"}));
     team.write_site("web1", "first");
     team.ok("apply site").await;
     team.ok(&format!("join --dir web1 < {}", team.ok("invite web1").await)).await;
