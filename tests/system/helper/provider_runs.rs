@@ -114,8 +114,7 @@ async fn a_provider_that_floods_both_its_outputs_loses_no_server() {
     let body = "\
 def flood(host, attrs):
     if host.startswith('loud'):
-        for _ in range(20000):
-            sys.stderr.write('all work and no play makes for a dull provider\\n')
+        sys.stderr.write('all work and no play makes for a dull provider\\n' * 20000)
         sys.stderr.flush()
     if host.startswith('stray') and first(host):
         with lock:

@@ -250,9 +250,24 @@ impl Stderr {
     fn push(&mut self, bytes: &[u8], now: Instant, emit: &mut impl FnMut(LogLine)) {
         self.lines.push(bytes);
         self.has_partial_line = !bytes.ends_with(b"\n");
-        while let Some(Ok(line)) = self.lines.next_line() {
-            self.handle_line(&line, now, emit);
+        let lines: Vec<_> = std::iter::from_fn(|| self.lines.next_line()?.ok()).collect();
+        for (index, line) in lines.iter().enumerate() {
+            // Masking takes most of the time, and is wasted on a line that is neither logged nor kept.
+            if lines.len() - index > TAIL && self.is_over_limit(now) {
+                self.dropped += u64::from(!self.reader.read(line).message.is_empty());
+                self.is_line_mixed = false;
+            } else {
+                self.handle_line(line, now, emit);
+            }
         }
+    }
+
+    fn is_in_window(&self, now: Instant) -> bool {
+        self.window_start.is_some_and(|window_start| now.saturating_duration_since(window_start) < SECOND)
+    }
+
+    fn is_over_limit(&self, now: Instant) -> bool {
+        self.lines_in_window >= MAX_LINES_PER_SECOND && self.is_in_window(now)
     }
 
     /// When to report dropped lines, even if no more output follows.
@@ -317,10 +332,7 @@ impl Stderr {
         }
         self.tail.push_back((about.clone(), text.chars().take(MAX_TAIL_LINE).collect()));
 
-        let is_new_window = self
-            .window_start
-            .is_none_or(|window_start| now.saturating_duration_since(window_start) >= SECOND);
-        if is_new_window {
+        if !self.is_in_window(now) {
             self.window_start = Some(now);
             self.lines_in_window = 0;
             self.report_dropped(emit);
