@@ -170,6 +170,12 @@ impl HostSnapshot {
     pub(crate) fn snapshot_with_facts(&self) -> Option<SealedSnapshot> {
         Some(self.snapshot.clone()?.with_encoded_facts(self.facts.as_deref()))
     }
+
+    /// About the size of its JSON, in bytes.
+    fn size(&self) -> usize {
+        let encrypted = self.snapshot.as_ref().map_or(0, SealedSnapshot::size);
+        encrypted + self.facts.as_ref().map_or(0, String::len) + json_size(&(&self.name, &self.binding))
+    }
 }
 
 /// The servers that names and patterns select.
@@ -340,14 +346,22 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         return Ok(page);
     }
 
-    let mut selection = Selection::of_configured(&api, &request.names).await?;
+    // Pages are small, so listing the whole fleet for each would take longer than filling them.
+    api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
+    let after = request.after.as_deref().map(Identity::parse).transpose();
+    let after = after.or_else(|error| bad_input("/after", error.to_string()))?;
+    let examined = api.tracker.forecaster.servers_after(after.as_ref(), MAX_PAGE);
+    let next_unexamined = examined.last().filter(|_| examined.len() == MAX_PAGE).map(Identity::to_string);
+
+    let mut selection =
+        if request.names.is_empty() { examined.into() } else { Selection::among(&examined, &request.names)? };
     selection.narrow(&api, &request.select, Audience::Readers, false).await?;
     page.confirmed_destinations =
         request.after.is_none().then(|| api.tracker.forecaster.confirmed_destinations());
     let mut size = 0;
-    for name in selection.after(request.after.as_deref()) {
+    for name in &selection.hosts {
         let host = entry(name, api.tracker.snapshot(name).await.map_err(unreadable)?);
-        size += json_size(&host);
+        size += host.size();
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.
         if size > MAX_PAGE_BYTES || began.elapsed() > PREFLIGHT_BUDGET {
@@ -355,7 +369,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         }
     }
 
-    page.next = selection.next(page.hosts.last().map(|host| &host.name));
+    page.next = selection.next(page.hosts.last().map(|host| &host.name)).or(next_unexamined);
     Ok(page)
 }
 

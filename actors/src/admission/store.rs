@@ -145,7 +145,8 @@ enum WriteCause {
 
 #[derive(Default)]
 struct StoreState {
-    entries: HashMap<String, AdmissionEntry>,
+    /// Boxed, because entries are large, and the map is often half empty.
+    entries: HashMap<String, Box<AdmissionEntry>>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
     /// The keys of the names whose owner or labels have changed since the last `take_rebound_names`. The preflight
@@ -175,12 +176,12 @@ impl AdmissionStore {
         for (key, text) in journal.texts(ALL) {
             match decode_up_to::<AdmissionEntry>(text.as_bytes(), FORMAT) {
                 Ok(entry) => {
-                    state.entries.insert(key, entry);
+                    state.entries.insert(key, Box::new(entry));
                 }
                 Err(error) => {
                     recorder.admission_unreadable(&key, &error.to_string());
                     if let Some(value) = in_place_of_unreadable(&key) {
-                        state.entries.insert(key, AdmissionEntry { version: NO_VERSION, value });
+                        state.entries.insert(key, Box::new(AdmissionEntry { version: NO_VERSION, value }));
                     }
                 }
             }
@@ -226,7 +227,7 @@ impl AdmissionStore {
     /// Stores an entry in memory and in the journal, unless our copy is newer. At the same version, `entry` wins.
     fn store_if_newer(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
         let is_update =
-            state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
+            state.entries.get(key).is_none_or(|own| own.version <= entry.version && **own != entry);
         // An expired entry may replace ours, but must not come back after it was dropped.
         let was_dropped = self.is_expired(&entry.value) && !state.entries.contains_key(key);
         if !is_update || was_dropped {
@@ -237,7 +238,7 @@ impl AdmissionStore {
         self.journal.put(key.to_owned(), &json);
 
         let new = NameEntry::of(Some(&entry.value)).binding;
-        let replaced = state.entries.insert(key.to_owned(), entry);
+        let replaced = state.entries.insert(key.to_owned(), Box::new(entry));
         let old = NameEntry::of(replaced.as_ref().map(|replaced| &replaced.value)).binding;
         if old.key != new.key || old.labels != new.labels {
             state.rebound.insert(key.to_owned());
@@ -315,7 +316,7 @@ impl AdmissionStore {
     ) -> Result<bool, E> {
         let Some(bucket) = &self.bucket else {
             let state = &mut *self.lock();
-            let Some(entry) = self.next_entry::<E>(state.entries.get(key), &mut edit)? else {
+            let Some(entry) = self.next_entry::<E>(state.entries.get(key).map(Box::as_ref), &mut edit)? else {
                 return Ok(false);
             };
             self.store_if_newer(state, key, entry);
@@ -327,7 +328,7 @@ impl AdmissionStore {
         let change = |value: &[u8]| {
             let stored_version = self.merge(bucket, key, value)?;
             let state = self.lock();
-            let own = state.entries.get(key);
+            let own = state.entries.get(key).map(Box::as_ref);
 
             let edited = self.next_entry::<E>(own, &mut edit)?;
             let unwritten = own.filter(|own| own.version > stored_version);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::envelope::wipe;
 use quartermaster_proto::choria::token::parse_provisioning;
 use zeroize::Zeroizing;
 
@@ -49,7 +50,7 @@ impl ServerSnapshot {
 
     /// Whether these facts are the ones that were separated from this snapshot.
     pub(crate) fn owns(&self, facts: &[u8]) -> bool {
-        self.decrypt_facts(facts).is_some()
+        self.decrypt_facts(facts).map(wipe).is_some()
     }
 
     /// Whether the facts are stored separately, and have not been added to this snapshot.
@@ -62,6 +63,7 @@ impl ServerSnapshot {
         let Some(compressed) = self.decrypt_facts(facts) else { return };
 
         let text = inflate(&compressed).map(|mut text| String::from_utf8(std::mem::take(&mut text)));
+        wipe(compressed);
         if let Some(Ok(inventory)) = text {
             self.input.inventory = inventory;
             self.forget_facts_key();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quartermaster_test_support::files::write_script;
 use serde_json::{Value, json};
 
-use crate::support::{Fleet, Program, Team, never};
+use crate::support::{Fleet, Program, Ready, Team, never};
 
 const APPLY: &str = "apply site --wait";
 
@@ -159,7 +159,7 @@ async fn first_assignment_is_staged_and_rolled_back() {
     assert_eq!(mesh.0.ok("diff site").await.matches("(3 machines, staged)").count(), 2);
     mesh.is_contained(APPLY, "packaged").await;
     assert!(mesh.0.ok("rollout status app").await.contains("2 untouched, 1 restored"));
-    mesh.0.ok("status --fail-on any").await;
+    mesh.0.wait_for(Ready::Everything).await;
     mesh.0.fails(APPLY, "was rolled back before").await;
 
     // A correction replaces the rollout, and its rollback still removes the module.
@@ -188,7 +188,7 @@ async fn new_members_of_a_group_are_staged() {
     mesh.0.ok("config set @web app title other --wait").await;
     mesh.0.ok("rollout undo app").await;
     mesh.0.fails("rollout status app --watch", "rolled-back").await;
-    mesh.0.ok("status --fail-on any").await;
+    mesh.0.wait_for(Ready::Everything).await;
     assert_eq!(mesh.read("root/etc/app"), ["packaged"; 3]);
 }
 

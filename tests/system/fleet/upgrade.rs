@@ -260,7 +260,14 @@ async fn scan_report_of_an_unsupported_release_is_a_problem() {
 
     let mut report: Value = serde_json::from_slice(&stored.value).unwrap();
     report.as_object_mut().unwrap().remove("reads_separate_facts").unwrap();
-    bucket.put("census", report.to_string().into()).await.unwrap();
+    // A scan of the real instances may replace the report before it is read.
+    let old_instance = tokio::spawn(async move {
+        loop {
+            bucket.put("census", report.to_string().into()).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
 
     eventually("the other instance reports it", is_reported).await;
+    old_instance.abort();
 }

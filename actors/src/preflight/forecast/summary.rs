@@ -7,6 +7,7 @@
 //! assessment presents it, and `with_condition` by the reason of any renewal condition.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -44,9 +45,16 @@ impl CachedForecast {
 impl Forecaster {
     /// The servers that have the configuration that we last sent them, as far as we know. They may be switched off.
     pub fn servers(&self) -> BTreeSet<Identity> {
+        self.servers_after(None, usize::MAX)
+    }
+
+    /// The first `count` of [`Self::servers`] whose names sort after this one.
+    pub fn servers_after(&self, name: Option<&Identity>, count: usize) -> BTreeSet<Identity> {
         let state = self.store.lock();
-        let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
-        configured.map(|(host, _)| host.clone()).collect()
+        let start = name.map_or(Bound::Unbounded, Bound::Excluded);
+        let later = state.records.all().range::<Identity, _>((start, Bound::Unbounded));
+        let configured = later.filter(|(_, record)| record.is_configured());
+        configured.take(count).map(|(host, _)| host.clone()).collect()
     }
 
     /// Those of [`Self::servers`] that would get a different configuration now (configuration drift).

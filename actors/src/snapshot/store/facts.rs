@@ -109,13 +109,16 @@ impl SnapshotStore<'_> {
             return Ok(sealed);
         };
 
-        let mut found = self.journal().facts(host).map_err(|error| FactsUnreadable::Journal(Arc::new(error)));
-        let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
-        if !is_found && let Some(shared) = &self.store.settings.shared {
-            found = shared.read_facts(host).await.map_err(FactsUnreadable::Bucket);
+        let owned = |facts: Option<SealedFacts>| facts.filter(|facts| snapshot.owns(facts));
+        let stored = self.journal().facts(host).map_err(|error| FactsUnreadable::Journal(Arc::new(error)));
+        let mut found = stored.map(owned);
+        if !matches!(found, Ok(Some(_)))
+            && let Some(shared) = &self.store.settings.shared
+        {
+            found = shared.read_facts(host).await.map(owned).map_err(FactsUnreadable::Bucket);
         }
 
-        Ok(sealed.with_facts(found?.filter(|facts| snapshot.owns(facts))))
+        Ok(sealed.with_facts(found?))
     }
 
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored

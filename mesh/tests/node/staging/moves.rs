@@ -3,7 +3,7 @@
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Ready, Team};
 
 fn policy() -> Value {
     json!({"min_healthy_time": "0s"})
@@ -57,7 +57,7 @@ async fn later_secret_of_the_new_group_waits_for_the_move() {
     let (team, machines) = rolled_back("--secret own/app/key=shared", "good staging shared-key").await;
 
     team.ok("vault set own/app/key/@prod --wait < prod-key").await;
-    team.ok("status --fail-on any").await;
+    team.wait_for(Ready::Everything).await;
     assert_eq!(machines.files(), ["good staging shared-key"]);
 
     team.ok("config set @prod app title fixed --wait").await;
