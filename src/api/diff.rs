@@ -125,6 +125,8 @@ struct SnapshotsRequest {
     /// Only servers whose name sorts after this one.
     #[schema(max_length = 255)]
     after: Option<String>,
+    /// True to leave out the field `facts` of the hosts on this page.
+    without_facts: bool,
 }
 
 /// One page of encrypted facts.
@@ -169,6 +171,10 @@ pub(crate) struct HostSnapshot {
 impl HostSnapshot {
     pub(crate) fn snapshot_with_facts(&self) -> Option<SealedSnapshot> {
         Some(self.snapshot.clone()?.with_encoded_facts(self.facts.as_deref()))
+    }
+
+    pub(crate) const fn has_separate_facts(&self) -> bool {
+        self.facts.is_some()
     }
 
     /// About the size of its JSON, in bytes.
@@ -360,7 +366,12 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         request.after.is_none().then(|| api.tracker.forecaster.confirmed_destinations());
     let mut size = 0;
     for name in &selection.hosts {
-        let host = entry(name, api.tracker.snapshot(name).await.map_err(unreadable)?);
+        let snapshot = if request.without_facts {
+            api.tracker.snapshot_without_facts(name)
+        } else {
+            api.tracker.snapshot(name).await.map_err(unreadable)?
+        };
+        let host = entry(name, snapshot);
         size += host.size();
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.

@@ -316,7 +316,8 @@ impl AdmissionStore {
     ) -> Result<bool, E> {
         let Some(bucket) = &self.bucket else {
             let state = &mut *self.lock();
-            let Some(entry) = self.next_entry::<E>(state.entries.get(key).map(Box::as_ref), &mut edit)? else {
+            let Some(entry) = self.next_entry::<E>(state.entries.get(key).map(Box::as_ref), &mut edit)?
+            else {
                 return Ok(false);
             };
             self.store_if_newer(state, key, entry);

@@ -62,6 +62,12 @@ impl ServerTracker {
         Ok(snapshots.for_command(host, loaded))
     }
 
+    /// Like [`Self::snapshot`], without the facts that are stored separately.
+    pub fn snapshot_without_facts(&self, host: &Identity) -> Option<SealedSnapshot> {
+        let snapshots = self.store.snapshots();
+        snapshots.for_command(host, snapshots.sealed(host))
+    }
+
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
     pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
         let snapshots = self.store.snapshots();

@@ -217,7 +217,9 @@ impl SentParts {
         let names: BTreeSet<_> = self.names().chain(new.names()).collect();
         let mut changes = Vec::new();
         for name in names {
-            if self.digest(name) == new.digest(name) {
+            // Most values are the same, which is much faster to see than their digests.
+            let is_same_text = self.shown.get(name).is_some_and(|value| new.shown.get(name) == Some(value));
+            if is_same_text || self.digest(name) == new.digest(name) {
                 continue;
             }
 

@@ -351,6 +351,10 @@ impl FleetDiff {
             cases.retain(|case| selected.hosts.contains(&case.host));
         }
 
+        if !preflight_checker.needs_facts().await {
+            pages.skip_facts();
+        }
+
         while !cases.is_empty() {
             let checking = async {
                 for batch in cases.chunks(BATCH_SIZE) {

@@ -21,19 +21,37 @@ use crate::api::{
 
 /// All replies as one JSON object, for scripts.
 pub(crate) fn json(replies: &InstanceReplies) -> String {
-    json_members(replies).to_string()
+    // Values and strings can always be serialized.
+    serde_json::to_string(&JsonOutput::of(replies)).unwrap_or_default()
 }
 
 /// The object of `--json` without its exit code, for commands that add fields to it.
 pub(super) fn json_members(replies: &InstanceReplies) -> Value {
-    let errors = replies.replies.iter().filter_map(|reply| {
-        let error = reply.body.as_ref().err()?;
-        Some(json!({"instance": reply.instance, "error": error}))
-    });
-    let errors: Vec<_> = errors.collect();
-    let answers: Vec<_> = replies.bodies().collect();
+    json!(JsonOutput::of(replies))
+}
 
-    json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent})
+/// Borrows the answers, because a list of servers can be large.
+#[derive(serde::Serialize)]
+struct JsonOutput<'a> {
+    answers: Vec<&'a Value>,
+    errors: Vec<Value>,
+    ok: bool,
+    silent: &'a [String],
+}
+
+impl<'a> JsonOutput<'a> {
+    fn of(replies: &'a InstanceReplies) -> Self {
+        let errors = replies.replies.iter().filter_map(|reply| {
+            let error = reply.body.as_ref().err()?;
+            Some(json!({"instance": reply.instance, "error": error}))
+        });
+        Self {
+            answers: replies.bodies().collect(),
+            errors: errors.collect(),
+            ok: replies.is_success(),
+            silent: &replies.silent,
+        }
+    }
 }
 
 /// The same object for a request that got no reply.

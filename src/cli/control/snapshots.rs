@@ -19,6 +19,8 @@ pub(super) struct SnapshotPages<'a> {
     instance: &'a str,
     /// `None` after the last page.
     next_request: Option<RequestFields>,
+    /// An instance of 0.6.0 never sends them, and would refuse a request to leave them out.
+    has_sent_separate_facts: bool,
     /// Of all servers that were fetched so far. Rules can read the key and the labels of a name's machine.
     pub bindings: Arc<Mutex<BTreeMap<Identity, NameBinding>>>,
     pub state_dir: Option<PathBuf>,
@@ -28,8 +30,24 @@ pub(super) struct SnapshotPages<'a> {
 
 impl<'a> SnapshotPages<'a> {
     pub(super) fn new(instances: &'a Instances<'a>, instance: &'a str, fields: RequestFields) -> Self {
-        let bindings = Arc::default();
-        Self { instances, instance, next_request: Some(fields), bindings, state_dir: None, confirmed: None }
+        Self {
+            instances,
+            instance,
+            next_request: Some(fields),
+            has_sent_separate_facts: false,
+            bindings: Arc::default(),
+            state_dir: None,
+            confirmed: None,
+        }
+    }
+
+    /// Leaves the facts out of all further pages, most of whose size they are.
+    pub(super) fn skip_facts(&mut self) {
+        if self.has_sent_separate_facts
+            && let Some(request) = &mut self.next_request
+        {
+            request.insert("without_facts".to_owned(), true.into());
+        }
     }
 
     /// Fetches pages until they have this many servers. The result is empty once all were fetched.
@@ -44,6 +62,7 @@ impl<'a> SnapshotPages<'a> {
             self.confirmed = page.confirmed_destinations.or(self.confirmed.take());
 
             for host in page.hosts {
+                self.has_sent_separate_facts |= host.has_separate_facts();
                 let snapshot = host.snapshot_with_facts();
                 self.bindings.lock().insert(host.name.clone(), host.binding);
                 inputs.push(PreflightInput { host: host.name, snapshot, term: host.term });

@@ -2,18 +2,18 @@
 
 use std::fs;
 
-use quartermaster_test_support::repository;
 use quartermaster_test_support::wait::eventually_equals;
+use quartermaster_test_support::{repository, sized};
 use serde_json::{Value, json};
 
-use super::canary::FLEET_LOGIN;
+use super::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use super::selectors::{READ_TOKEN, bearer, get, log_in, put, run, with_rules};
 use crate::admission::single::TOKEN;
 use crate::cluster::site::{Member, members};
 use crate::control::permissions::documented;
 use crate::control::site::operation;
 use crate::support::site::Site;
-use crate::support::{BrokerOptions, eventually};
+use crate::support::{BrokerOptions, eventually, eventually_within};
 
 async fn start(instance: &mut Member) {
     instance.kill();
@@ -161,4 +161,27 @@ async fn one_region_changes_first_as_documented() {
     let configures: Vec<_> =
         servers.report().servers.values().map(|server| server.record.configures).collect();
     assert_eq!(configures, [2, 1]);
+}
+
+/// The long size needs several pages of snapshots, some of which have no selected server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_rules_are_previewed_for_every_selected_server() {
+    let count = sized(3_u16, 2_200);
+    let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+    put(&site, "rules.yaml", &rules(&json!({"ttl": 60}), "ping"));
+    let mut instance = members(&site, &dir, 1, &format!("{}\n{FLEET_LOGIN}", with_rules(&site))).remove(0);
+    start(&mut instance).await;
+    let _servers = [site.servers("db", count.into(), |_| ()).await, site.servers("web", 2, |_| ()).await];
+    let all = u64::from(count) + 2;
+    eventually_within(FLEET_PATIENCE, "all serve", || instance.process().fleet("serving") == all).await;
+
+    for (ttl, expected) in [("90", "90"), ("${server.facts.cores}", "2")] {
+        put(&site, "next.yaml", &rules(&json!({"ttl": ttl}), "ping"));
+        for (names, servers) in [("", all), ("'web*'", 2)] {
+            let ran =
+                run(&instance, &format!("diff {names} --rules {}", site.path("next.yaml").display())).await;
+            let words = ran.out.replace(',', "").split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(words.starts_with(&format!("~ {servers} servers ttl: 60 → {expected} ")), "{ran:?}");
+        }
+    }
 }

@@ -36,6 +36,10 @@ impl Out {
     /// Writes JSON, or a report with untrusted text. Characters that JSON allows but a terminal would interpret,
     /// such as U+009B and U+202E, are written as JSON's escapes.
     pub fn escaped(&mut self, text: &str) {
+        if text.bytes().all(|byte| byte <= b'~') {
+            return self.text(text);
+        }
+
         let mut safe = String::with_capacity(text.len());
         for c in text.chars() {
             // ASCII is left alone: JSON has escaped it in strings, and line feeds between them must stay.
