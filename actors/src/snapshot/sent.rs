@@ -217,7 +217,7 @@ impl SentParts {
         let names: BTreeSet<_> = self.names().chain(new.names()).collect();
         let mut changes = Vec::new();
         for name in names {
-            // Most values are the same, which is much faster to see than their digests.
+            // Most values are unchanged, and comparing texts is much faster than computing their digests.
             let is_same_text = self.shown.get(name).is_some_and(|value| new.shown.get(name) == Some(value));
             if is_same_text || self.digest(name) == new.digest(name) {
                 continue;

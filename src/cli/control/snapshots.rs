@@ -19,7 +19,7 @@ pub(super) struct SnapshotPages<'a> {
     instance: &'a str,
     /// `None` after the last page.
     next_request: Option<RequestFields>,
-    /// An instance of 0.6.0 never sends them, and would refuse a request to leave them out.
+    /// An instance of 0.6.0 sends facts inside the snapshots, and would refuse the field `without_facts`.
     has_sent_separate_facts: bool,
     /// Of all servers that were fetched so far. Rules can read the key and the labels of a name's machine.
     pub bindings: Arc<Mutex<BTreeMap<Identity, NameBinding>>>,
@@ -41,7 +41,7 @@ impl<'a> SnapshotPages<'a> {
         }
     }
 
-    /// Leaves the facts out of all further pages, most of whose size they are.
+    /// Leaves the facts out of all further pages. They are most of the size of a page.
     pub(super) fn skip_facts(&mut self) {
         if self.has_sent_separate_facts
             && let Some(request) = &mut self.next_request
