@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_common::text::chain;
-use quartermaster_kit::provider::{Mask, Members, Segment, Value};
+use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::steps::{
     Ledger, LedgerRecord, OutputPath, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome,
@@ -345,12 +345,9 @@ impl Attempt {
     fn server_root(&self) -> Result<Value, AttemptError> {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
         let steps = &self.context.settings.steps;
-        // These are small, and a step that is corrected later may read them.
-        let always = ["csr", "ed25519_pubkey", "jwt"].map(|name| [Segment::Key(name.to_owned())]);
         let paths = references(&steps.before)
             .chain(references(&steps.after))
-            .filter_map(|reference| reference.below("server"))
-            .chain(always.iter().map(<[Segment; 1]>::as_slice));
+            .filter_map(|reference| reference.below("server"));
 
         let input = self.server_input(String::new())?;
         let inventory = inventory.unwrap_or_default();

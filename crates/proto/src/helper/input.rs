@@ -134,20 +134,12 @@ impl HelperInput {
 
         let without_inventory = Self {
             identity: self.identity.clone(),
-            csr: needs("csr").then(|| self.csr.clone()).flatten(),
-            ed25519_pubkey: needs("ed25519_pubkey").then(|| self.ed25519_pubkey.clone()).flatten(),
-            jwt: needs("jwt").then(|| self.jwt.clone()).flatten(),
+            csr: self.csr.clone(),
+            ed25519_pubkey: self.ed25519_pubkey.clone(),
+            jwt: self.jwt.clone(),
             ..Self::default()
         };
         let mut server = without_inventory.members(&Limits::PROVIDER);
-        // The error for a misspelled field lists those that exist.
-        let optional = [
-            ("csr", self.csr.is_some()),
-            ("ed25519_pubkey", self.ed25519_pubkey.is_some()),
-            ("jwt", self.jwt.is_some()),
-        ];
-        let unread = optional.into_iter().filter(|(name, is_set)| *is_set && !needs(name));
-        server.extend(unread.map(|(name, _)| (name.to_owned(), Value::empty())));
 
         let mut parsed = Members::new();
         if !inventory.is_empty() && ["version", "facts", "inventory"].into_iter().any(needs) {
