@@ -173,10 +173,6 @@ impl HostSnapshot {
         Some(self.snapshot.clone()?.with_encoded_facts(self.facts.as_deref()))
     }
 
-    pub(crate) const fn has_separate_facts(&self) -> bool {
-        self.facts.is_some()
-    }
-
     /// About the size of its JSON, in bytes.
     fn size(&self) -> usize {
         let encrypted = self.snapshot.as_ref().map_or(0, SealedSnapshot::size);

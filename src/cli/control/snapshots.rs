@@ -19,8 +19,6 @@ pub(super) struct SnapshotPages<'a> {
     instance: &'a str,
     /// `None` after the last page.
     next_request: Option<RequestFields>,
-    /// An instance of 0.6.0 sends facts inside the snapshots, and would refuse the field `without_facts`.
-    has_sent_separate_facts: bool,
     /// Of all servers that were fetched so far. Rules can read the key and the labels of a name's machine.
     pub bindings: Arc<Mutex<BTreeMap<Identity, NameBinding>>>,
     pub state_dir: Option<PathBuf>,
@@ -30,22 +28,13 @@ pub(super) struct SnapshotPages<'a> {
 
 impl<'a> SnapshotPages<'a> {
     pub(super) fn new(instances: &'a Instances<'a>, instance: &'a str, fields: RequestFields) -> Self {
-        Self {
-            instances,
-            instance,
-            next_request: Some(fields),
-            has_sent_separate_facts: false,
-            bindings: Arc::default(),
-            state_dir: None,
-            confirmed: None,
-        }
+        let bindings = Arc::default();
+        Self { instances, instance, next_request: Some(fields), bindings, state_dir: None, confirmed: None }
     }
 
     /// Leaves the facts out of all further pages. They are most of the size of a page.
     pub(super) fn skip_facts(&mut self) {
-        if self.has_sent_separate_facts
-            && let Some(request) = &mut self.next_request
-        {
+        if let Some(request) = &mut self.next_request {
             request.insert("without_facts".to_owned(), true.into());
         }
     }
@@ -62,7 +51,6 @@ impl<'a> SnapshotPages<'a> {
             self.confirmed = page.confirmed_destinations.or(self.confirmed.take());
 
             for host in page.hosts {
-                self.has_sent_separate_facts |= host.has_separate_facts();
                 let snapshot = host.snapshot_with_facts();
                 self.bindings.lock().insert(host.name.clone(), host.binding);
                 inputs.push(PreflightInput { host: host.name, snapshot, term: host.term });
