@@ -254,7 +254,9 @@ impl Stderr {
         for (index, line) in lines.iter().enumerate() {
             // Masking takes most of the time, and is wasted on a line that is neither logged nor kept.
             if lines.len() - index > TAIL && self.is_over_limit(now) {
-                self.dropped += u64::from(!self.reader.read(line).message.is_empty());
+                let event = self.reader.read(line);
+                let has_fields = event.fields.keys().any(|name| name != HOST_FIELD);
+                self.dropped += u64::from(has_fields || !event.message.is_empty());
                 self.is_line_mixed = false;
             } else {
                 self.handle_line(line, now, emit);
@@ -351,6 +353,30 @@ impl Stderr {
             let dropped = std::mem::take(&mut self.dropped);
             let text = format!("{}… {dropped} more lines not logged", self.prefix);
             emit(LogLine { level: Level::Warn, text, about: self.about.clone(), dropped });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_line_of_a_flood_is_logged_or_counted() {
+        let lines = [
+            ("plain text", 1_500),
+            (r#"{"level":"info","msg":"","zone":"example.test"}"#, 1_500),
+            (r#"{"level":"info","msg":"","host":"web1"}"#, 0),
+            ("", 0),
+        ];
+        for (line, expected) in lines {
+            let (mut stderr, now) = (Stderr::new("dns", Masks::default()), Instant::now());
+            let flood = "first\n".repeat(1_000) + &format!("{line}\n").repeat(1_500);
+            let mut logged = Vec::new();
+            stderr.push(flood.as_bytes(), now, &mut |line| logged.push(line.dropped));
+            stderr.finish(now, &mut |line| logged.push(line.dropped));
+            assert_eq!(logged.iter().filter(|dropped| **dropped == 0).count(), 1_000, "{line}");
+            assert_eq!(logged.iter().sum::<u64>(), expected, "{line}");
         }
     }
 }
