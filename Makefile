@@ -72,12 +72,14 @@ fuzz:
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python a thousand times, which is much faster in an empty environment. That lies outside of the checkout,
 # because the path in a `#!` line can't have spaces.
+# It also hides Puppet's Facter, which Quartermaster and Choria would otherwise start hundreds of times to learn the domain.
 test:
 	@tools/prepare test
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || exit; export QM_NATS_SERVER; \
 	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
 	  python="$$(mktemp -d)" && chmod 755 "$$python" || exit; trap 'rm -rf "$$python"' EXIT; \
 	  python3 -m venv --without-pip "$$python" >/dev/null 2>&1; \
+	  mkdir -p "$$python/bin" && ln -s /bin/false "$$python/bin/facter"; \
 	  $(BUILD_PROGRAMS) $(if $(TEST_ARGS),,--tests) && \
 	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
 	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
