@@ -324,10 +324,12 @@ fn apply_command(
         }
         (Finish(_), Running) => rollout.skips_offline = true,
         (Undo(_), Done) if !rollout.secrets.is_empty() => {
-            return Err(MeshError::refused(
-                "cannot undo the rollout, because the vault no longer has the old \
-                 value of the secret: set the old value again with `vault set`",
-            ));
+            let names: Vec<_> = rollout.secrets.iter().map(|secret| secret.name.as_str()).collect();
+            return Err(MeshError::refused(format!(
+                "cannot undo a completed rollout of secrets: restore their previous values with \
+                 `quartermaster-mesh vault undo {}`",
+                names.join(" ")
+            )));
         }
         // The base revision is only kept until the module's next change.
         (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {

@@ -167,6 +167,7 @@ async fn status_fails_until_a_rolled_back_secret_is_settled() {
     let mut team = Team::running("").await;
     let machines = two_machines(&team, json!({"min_healthy_time": "0s"})).await;
     team.ok("vault set own/app/key --wait < second").await;
+    team.fails("rollout undo app", "`quartermaster-mesh vault undo own/app/key`").await;
 
     for (settle, value) in [
         ("vault undo own/app/key", "second"),
