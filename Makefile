@@ -72,7 +72,7 @@ fuzz:
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python a thousand times, which is much faster in an empty environment. That lies outside of the checkout,
 # because the path in a `#!` line can't have spaces.
-# It also hides Puppet's Facter, which Quartermaster and Choria would otherwise start hundreds of times to learn the domain.
+# A failing `facter` there keeps Quartermaster and Choria from starting Puppet's hundreds of times to look up the domain.
 test:
 	@tools/prepare test
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || exit; export QM_NATS_SERVER; \
