@@ -181,6 +181,27 @@ fn another_provisioner_is_compared_figure_by_figure() {
 }
 
 #[test]
+fn another_provisioner_needs_no_secret_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let other = dir.path().join("other");
+    // Like Choria Provisioner, it doesn't know the keys for secret files, `strict` or `listen`.
+    let script = concat!(
+        "#!/bin/sh\n",
+        "sed -i -E '/^([a-z_]+_file|strict|listen):/d' \"$1\"\n",
+        "grep -q '^broker_provisioning_password: \"[^\"]' \"$1\" || exit\n",
+        "exec '",
+        env!("CARGO_BIN_EXE_quartermaster"),
+        "' run --config \"$1\" --choria-config \"$2\"\n"
+    );
+    write_program(&other, script);
+    let other = format!("'{}' {{config}} {{choria_config}}", other.display());
+
+    measured(&["--servers", "5", "--runs", "1", "--network", "init", "--against", &other], |_, report| {
+        check_run(&report["against"][0], 5);
+    });
+}
+
+#[test]
 fn growing_fleets_are_drawn() {
     measured(&["--sweep", "6,3", "--runs", "1"], |dir, report| {
         let sizes: Vec<_> =

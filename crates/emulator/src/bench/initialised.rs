@@ -20,6 +20,12 @@ use crate::stage::{LabError, free_port, start_broker};
 
 /// The default of `staging.max_unconfirmed`.
 const MAX_CANARY_LIMIT: usize = 2000;
+/// Choria Provisioner reads secrets only from its configuration. Each entry has its key for a secret, and the key and
+/// the file that `init` writes instead.
+const SECRET_FILES: [(&str, &str, &str); 2] = [
+    ("token", "token_file", "provisioning.token"),
+    ("broker_provisioning_password", "broker_provisioning_password_file", "broker.password"),
+];
 /// Both helpers read the directory of the server's key from their input, and print the reply with it in the place of
 /// `@`.
 const PYTHON_HELPER: &str = r#"#!/usr/bin/env python3
@@ -153,6 +159,11 @@ impl BenchRun<'_> {
                 ("monitor_port", json!(setup.metrics_port)),
                 ("logfile", json!(self.dir.join("other.log"))),
             ]);
+            for (key, file_key, file) in SECRET_FILES {
+                let secret = std::fs::read_to_string(config.with_file_name(file))
+                    .map_err(LabError::setup("the secrets of the other provisioner"))?;
+                changes.extend([(file_key, Value::Null), (key, json!(secret.trim_end()))]);
+            }
         }
         if setting.staging != CanaryMode::Fleet {
             // `renewal` and `duplicates` need the fleet connection, so they are removed with it.
