@@ -20,8 +20,7 @@ use crate::stage::{LabError, free_port, start_broker};
 
 /// The default of `staging.max_unconfirmed`.
 const MAX_CANARY_LIMIT: usize = 2000;
-/// Choria Provisioner reads secrets only from its configuration. Each entry has its key for a secret, and the key and
-/// the file that `init` writes instead.
+/// `init` writes these secrets to files, but Choria Provisioner reads them only from its configuration.
 const SECRET_FILES: [(&str, &str, &str); 2] = [
     ("token", "token_file", "provisioning.token"),
     ("broker_provisioning_password", "broker_provisioning_password_file", "broker.password"),
