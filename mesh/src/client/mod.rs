@@ -137,10 +137,11 @@ struct ModuleSignals {
     input: Notify,
     /// Counts the changes of values and lists.
     changes: AtomicU64,
-    /// The number of changes that the last report takes into account.
+    /// The number of changes that the last report takes into account. No number fits if a run hasn't ended since
+    /// it made that report.
     reconciled: AtomicU64,
-    /// The revision of the assignment whose templates are being loaded, or 0.
-    loading: AtomicU64,
+    /// The revision of the assignment whose run waits for what the last report names, or 0.
+    waiting: AtomicU64,
     /// Set while a rollout changes several inputs, which the module must use together.
     held_until: watch::Sender<Option<Instant>>,
     /// The collections in which the module has added, changed or dropped an item since a rollout began to update
@@ -164,6 +165,17 @@ impl ModuleSignals {
     fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
         self.input.notify_one();
+    }
+
+    /// Says that the last report is from the middle of a run. It only holds until [`Self::end_wait`], because
+    /// the rest of the run can take long and have any result.
+    fn begin_wait(&self, revision: u64) {
+        self.reconciled.store(u64::MAX, Ordering::SeqCst);
+        self.waiting.store(revision, Ordering::SeqCst);
+    }
+
+    fn end_wait(&self) {
+        self.waiting.store(0, Ordering::SeqCst);
     }
 
     async fn wait_until_released(&self) {
@@ -237,10 +249,10 @@ impl NodeState {
         is_up_to_date.then_some(wants)
     }
 
-    fn is_loading(&self, module: &str, revision: u64) -> bool {
+    fn is_waiting(&self, module: &str, revision: u64) -> bool {
         self.readers
             .get(module)
-            .is_some_and(|reader| reader.signals.loading.load(Ordering::SeqCst) == revision)
+            .is_some_and(|reader| reader.signals.waiting.load(Ordering::SeqCst) == revision)
     }
 
     fn is_assigned(&self, module: &str) -> bool {

@@ -46,6 +46,7 @@ impl Module {
                 Ok(inputs) => {
                     // The engine is told later which revision they belong to.
                     self.revision_notice.manifest = manifest;
+                    self.signals.end_wait();
                     return inputs;
                 }
                 Err(missing) => missing,
@@ -63,6 +64,7 @@ impl Module {
             if now >= began + REPORT_AFTER {
                 let part = (REVISION.to_owned(), missing.name(), MissingReason::NotLoaded);
                 self.report_missing(ModuleState::Gathering, [part]);
+                self.signals.begin_wait(self.revision);
             } else {
                 wake_at = wake_at.min(began + REPORT_AFTER);
             }

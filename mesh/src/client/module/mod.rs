@@ -155,6 +155,7 @@ impl Module {
             self.rendered = None;
             self.writing.needs_full_write = true;
             self.engine_failures = 0;
+            signals.end_wait();
 
             tokio::select! {
                 // What was started for the previous assignment is cancelled.
@@ -319,8 +320,7 @@ impl Module {
 
         let missing = |why| [("templates".to_owned(), plan.reference.to_string(), why)];
         self.report_missing(ModuleState::Fetching, missing(MissingReason::NotLoaded));
-        // Tells other tasks which assignment waits for its templates; 0 stands for none.
-        self.signals.loading.store(self.revision, Ordering::SeqCst);
+        self.signals.begin_wait(self.revision);
 
         let mut connects = self.node.connects.clone();
         let mut failures = 0;
@@ -328,7 +328,7 @@ impl Module {
             connects.mark_unchanged();
             let Unavailable { error, retry } = match self.node.templates.get(plan).await {
                 Ok(templates) => {
-                    self.signals.loading.store(0, Ordering::SeqCst);
+                    self.signals.end_wait();
                     self.templates = Some((plan.clone(), Arc::clone(&templates)));
                     return templates;
                 }

@@ -333,20 +333,14 @@ pub(super) fn judge(
     assigned: &OwnAssignment,
 ) -> (ModuleHealth, Option<Cause>) {
     let report = node.statuses.report(module).filter(|report| report.revision == assigned.revision);
-    // A report only counts if the module has processed all changes. Changes of values mean nothing to a
-    // module that is still loading its templates.
-    let has_processed_all =
-        state.reconciled_wants(module).is_some() && has_current_items(node, state, module);
-    let is_reconciled = has_processed_all || state.is_loading(module, assigned.revision);
+    // A report only counts if the module has processed all changes, or is still waiting for its templates or
+    // the rest of a revision.
+    let is_reconciled = state.reconciled_wants(module).is_some() && has_current_items(node, state, module);
+    let is_current = is_reconciled || state.is_waiting(module, assigned.revision);
 
     match report.as_ref().map(|report| &report.outcome) {
-        // Only some inputs of a change have arrived. The module reports this in the middle of its run, when
-        // it can't be reconciled yet.
-        Some(Outcome::Waiting { waiting }) if waiting.iter().any(|one| one.kind == REVISION) => {
-            (pending("it waits for the rest of a revision"), Some(Cause::PartialRevision))
-        }
-        Some(Outcome::Waiting { waiting }) if is_reconciled => judge_waiting(waiting),
-        Some(Outcome::Failed { reason, .. }) if is_reconciled => {
+        Some(Outcome::Waiting { waiting }) if is_current => judge_waiting(waiting),
+        Some(Outcome::Failed { reason, .. }) if is_current => {
             let lost = assigned.is_lost().then_some(Cause::LostAssignment);
             let cause = lost.or_else(|| node.statuses.has_failed_action(module).then_some(Cause::Programs));
             (ModuleHealth::Failed(reason.clone()), cause)
@@ -363,6 +357,9 @@ pub(super) fn judge(
 }
 
 fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
+    if waiting.iter().any(|one| one.kind == REVISION) {
+        return (pending("it waits for the rest of a revision"), Some(Cause::PartialRevision));
+    }
     if waiting.iter().any(|one| one.kind == "engine" && one.why == MissingReason::NotLoaded) {
         return (
             pending(

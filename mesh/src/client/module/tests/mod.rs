@@ -6,3 +6,4 @@ mod engine;
 mod life;
 mod secrets;
 mod values;
+mod waits;
