@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use quartermaster_common::config::{Faults, Severity, TextPosition};
-use quartermaster_common::file::{NotUnicode, decode, read_bytes};
+use quartermaster_common::file::{NotUnicode, into_text, read_bytes};
 use zeroize::Zeroizing;
 
 /// Workbooks, archives and UTF-16 without a byte order mark have a zero among this many bytes at their start.
@@ -26,7 +26,7 @@ pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<
         }
     };
 
-    let (position, what) = match decode(&bytes) {
+    let (position, what) = match into_text(bytes) {
         Ok(text) if !text.bytes().take(BINARY_CHECK_BYTES).any(|byte| byte == 0) => return Some(text),
         Ok(_) => (None, "the file is not text in UTF-8, or in UTF-16 with a byte order mark".to_owned()),
         Err(NotUnicode { line }) => (Some(line_start(line)), format!("line {line} is not UTF-8")),

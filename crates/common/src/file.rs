@@ -80,6 +80,18 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotUnicode> {
     Err(NotUnicode { line })
 }
 
+/// Like [`decode`], but UTF-8 stays in its buffer. For files that are too large to copy.
+pub fn into_text(mut bytes: Zeroizing<Vec<u8>>) -> Result<Zeroizing<String>, NotUnicode> {
+    match String::from_utf8(std::mem::take(&mut *bytes)) {
+        Ok(mut text) => {
+            let mark = text.len() - text.strip_prefix('\u{feff}').unwrap_or(&text).len();
+            text.drain(..mark);
+            Ok(Zeroizing::new(text))
+        }
+        Err(error) => decode(&Zeroizing::new(error.into_bytes())),
+    }
+}
+
 /// Like [`decode`], but invalid bytes become U+FFFD. For files of other programs, such as PEM files, which may have
 /// such bytes in a comment. The caller must not use a value with that character, or write the text back.
 pub fn decode_any(bytes: &[u8]) -> Zeroizing<String> {
@@ -96,9 +108,11 @@ mod tests {
             [b"a\n\xc3\xbc", b"\xef\xbb\xbfa\n\xc3\xbc", b"\xff\xfea\0\n\0\xfc\0", b"\xfe\xff\0a\0\n\0\xfc"];
         for form in forms {
             assert_eq!(*decode(form).unwrap(), "a\nü", "{form:?}");
+            assert_eq!(*into_text(form.to_vec().into()).unwrap(), "a\nü", "{form:?}");
         }
 
         assert_eq!(decode(b"a\n\xfc"), Err(NotUnicode { line: 2 }));
+        assert_eq!(into_text(b"a\n\xfc".to_vec().into()), Err(NotUnicode { line: 2 }));
         assert_eq!(decode(b"\xff\xfe\n\0a"), Err(NotUnicode { line: 2 }));
         assert_eq!(*decode_any(b"a\n\xfc"), "a\n\u{fffd}");
     }
