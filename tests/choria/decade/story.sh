@@ -42,7 +42,6 @@ service() {
     eventually test ! -e "/proc/$pid/exe"
   done < <(tac /srv/started)
 
-  manual admission 'admission: {'
   manual site 'mv -T broker/streams'
 }
 
