@@ -6,6 +6,7 @@ use std::time::Instant;
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use serde_json::Value;
 
+use super::commands::Command;
 use super::deck::MachineEvent;
 use super::files::Histories;
 use super::model::{Field, is_bad, number_in};
@@ -24,7 +25,7 @@ impl Month {
             + logs.matches("a machine failed in a rollout").count()
     }
 
-    /// Waits without any command that changes something, and judges all that has happened since the last
+    /// Waits without any command that changes a machine, and judges all that has happened since the last
     /// time.
     pub(super) async fn settle(&mut self) {
         self.recover().await;
@@ -75,9 +76,22 @@ impl Month {
         let has_no_staged = matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.is_empty());
 
         let status = self.next_status().await;
+        if has_no_staged && items(&status["rollouts"]).next().is_none() {
+            self.accept_rollbacks(&status).await;
+        }
+
         let verdict = format!("all {} machines are in the declared state", self.machines.places.len());
         let is_settled = has_no_staged && status["verdict"] == verdict;
         (!is_settled).then(|| format!("{:?}, {staged:?}, {status}", self.machines.files()))
+    }
+
+    /// `status` fails after the rollback of a secret, until an operator says that the old value may stay.
+    async fn accept_rollbacks(&mut self, status: &Value) {
+        for name in status["rolled_back_secrets"].as_array().into_iter().flatten() {
+            let is_possible = self.model.may_have_rolled_back_secret(self.reported_rollbacks());
+            self.tally.judge(Check::RolledBack, is_possible, &status.to_string());
+            self.carry_out(Command::plain(format!("vault undo {}", name.as_str().unwrap()))).await;
+        }
     }
 
     pub(super) async fn list(&self, line: &str) -> Value {

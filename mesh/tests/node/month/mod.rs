@@ -1,10 +1,9 @@
 //! A seeded month of a team: three brokers, two `serve`, a vault, two operators, and machines with real
 //! clients and engines.
 //!
-//! `QM_NODE_SEED` chooses the order of the events; their timing differs from run to run. CI runs seed 1,
-//! which takes five to six minutes on two busy cores. `make test-long` deals two decks with a random seed. To
-//! repeat a seed, run `cargo build --workspace --bins` and then
-//! `QM_NODE_SEED=3 cargo test --workspace --test node month::changes -- --nocapture`.
+//! `QM_NODE_SEED` chooses the order of the events; their timing differs from run to run. `make test-long`
+//! deals two decks with a random seed. To repeat a seed, run
+//! `QM_NODE_SEED=3 make test-long TEST_ARGS=month::changes`.
 //!
 //! The module `app` has a rollout policy, and a bad change makes its health check fail. The mesh must settle
 //! after each single change and each week. `tally.rs` lists the checks. The month does not check Jinja

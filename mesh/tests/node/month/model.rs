@@ -145,6 +145,12 @@ impl Model {
         words
     }
 
+    /// Whether any of this number of reported rollbacks came after the change of a secret had begun.
+    pub fn may_have_rolled_back_secret(&self, rollbacks: usize) -> bool {
+        let mut secrets = self.changes.iter().filter(|change| change.word(Field::Secret).is_some());
+        secrets.any(|change| rollbacks > change.rollbacks_before)
+    }
+
     pub fn required_groups(&self) -> BTreeSet<String> {
         let stored = self.changes.iter().filter(|change| self.is_stored(change));
         stored.filter_map(|change| change.group.clone()).chain(self.groups.clone()).collect()

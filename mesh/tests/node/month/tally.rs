@@ -18,6 +18,8 @@
 //!   renamed.
 //! - `settles`: within four minutes, `status` says that all members have what is declared, and their files
 //!   are equal.
+//! - `rolled-back`: `status` calls a secret rolled back only if it was changed and `serve` has logged a
+//!   rollback since. The month then runs `vault undo`.
 //! - `template`, `title`, `secret`: the file of `app` has words that the model allows. This only counts if
 //!   the word had to change.
 //! - `groups`: every acknowledged group exists. Each `apply` adds one, so later changes can't hide its loss.
@@ -65,6 +67,7 @@ named_enum! {
         Offline = "offline",
         Outage = "outage",
         Settles = "settles",
+        RolledBack = "rolled-back",
     }
 }
 
