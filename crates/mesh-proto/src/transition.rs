@@ -83,13 +83,19 @@ pub struct Arrival {
 }
 
 impl Transition {
-    /// Records the paths that stay on the machine although the plan no longer declares them.
-    pub fn note_kept(
+    /// Takes over what the operator has chosen in earlier changes, because a machine may only see the latest
+    /// entry. `--keep-files` holds for its paths, and `--restore` until further paths leave the module.
+    pub fn inherit_choices(
         &mut self,
         old: &Self,
         old_paths: &BTreeSet<ShortDigest>,
         new_paths: &BTreeSet<ShortDigest>,
     ) {
+        let has_no_choice = self.cause == ChangeCause::Ordinary;
+        if has_no_choice && old.cause == ChangeCause::Restore && old_paths.is_subset(new_paths) {
+            self.cause = ChangeCause::Restore;
+        }
+
         let newly_kept = old_paths.iter().filter(|_| self.cause == ChangeCause::Keep);
         self.kept =
             old.kept.iter().chain(newly_kept).filter(|path| !new_paths.contains(path)).copied().collect();
@@ -182,6 +188,25 @@ mod tests {
         assert_eq!(check(&SEED, 8, "a.b"), Err(SignatureError::Mismatch));
         assert_eq!(check(&SEED, 7, "a.c"), Err(SignatureError::Mismatch));
         assert_eq!(check(&[8; 32], 7, "a.b"), Err(SignatureError::OtherKey));
+    }
+
+    #[test]
+    fn restore_holds_until_further_paths_leave() {
+        use ChangeCause::{Keep, Ordinary, Restore, Rollback};
+        let paths = |names: &str| names.split_whitespace().map(ShortDigest::of).collect();
+        let after = |old, cause, new_paths| {
+            let mut transition = Transition { cause, ..Transition::default() };
+            let old = Transition { cause: old, ..Transition::default() };
+            transition.inherit_choices(&old, &paths("/a /b"), &paths(new_paths));
+            transition.cause
+        };
+
+        assert_eq!(after(Restore, Ordinary, "/a /b"), Restore);
+        assert_eq!(after(Restore, Ordinary, "/a /b /c"), Restore);
+        assert_eq!(after(Restore, Ordinary, "/a /c"), Ordinary);
+        assert_eq!(after(Restore, Keep, "/a /b"), Keep);
+        assert_eq!(after(Restore, Rollback, "/a /b"), Rollback);
+        assert_eq!(after(Rollback, Ordinary, "/a /b"), Ordinary);
     }
 
     #[test]

@@ -132,7 +132,7 @@ fn transition(stored: &[BucketEntry], new: Option<&Plan>, removal: Removal) -> T
     let old = stored.iter().find_map(|row| Transition::read(row.transition.as_deref()?)).unwrap_or_default();
 
     let mut transition = Transition { cause: removal.cause().unwrap_or_default(), ..Transition::default() };
-    transition.note_kept(&old, &paths(stored_plan(stored).as_ref()), &paths(new));
+    transition.inherit_choices(&old, &paths(stored_plan(stored).as_ref()), &paths(new));
     transition
 }
 

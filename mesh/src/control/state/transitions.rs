@@ -129,7 +129,7 @@ impl<'a> ModuleView<'a> {
         if let Some(cause) = removal_choice.filter(|_| role == RevisionRole::Target) {
             reason.cause = cause;
         }
-        reason.note_kept(&old, old_paths.unwrap_or(&Paths::new()), &self.paths(role, node));
+        reason.inherit_choices(&old, old_paths.unwrap_or(&Paths::new()), &self.paths(role, node));
         reason
     }
 

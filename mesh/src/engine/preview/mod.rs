@@ -69,7 +69,7 @@ impl EnginePlans {
             let mut transition =
                 Transition { cause: proposed.removal.unwrap_or_default(), ..Transition::default() };
             let [old_paths, new_paths] = [old, new].map(|plan| self.path_digests(plan.as_deref()));
-            transition.note_kept(&arrival.transition, &old_paths, &new_paths);
+            transition.inherit_choices(&arrival.transition, &old_paths, &new_paths);
             arrival.transition = transition;
         }
 

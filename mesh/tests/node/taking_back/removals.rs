@@ -127,6 +127,31 @@ async fn keep_files_holds_for_a_machine_that_missed_it() {
 }
 
 #[tokio::test]
+async fn restore_holds_for_a_machine_that_missed_it() {
+    let mut site = OneMachineMesh::new().await;
+    site.0.ok("vault set own/web/pw < one").await;
+    let secrets = json!({"secrets": [{"name": "pw"}]});
+
+    // The plan of a module with secrets lists the machine's groups, so each of these replaces it.
+    for (later, template, files) in [
+        ("group add other web1 --now", "${secret:pw}", "one packaged"),
+        ("apply site --now", "two", "two packaged"),
+    ] {
+        site.write_web();
+        site.0.ok("apply site --prune --now --wait --allow-offline").await;
+
+        site.0.kill("web1");
+        site.module("web", &[("a", "${secret:pw}")], secrets.clone());
+        site.0.ok("apply site --now --restore").await;
+        site.module("web", &[("a", template)], secrets.clone());
+        site.0.ok(later).await;
+
+        site.start();
+        site.has_files(files).await;
+    }
+}
+
+#[tokio::test]
 async fn rollback_does_not_revive_a_file_that_was_declared_absent() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one")], staged());
