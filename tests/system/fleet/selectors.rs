@@ -335,7 +335,7 @@ async fn earlier_release_refuses_selectors() {
     eventually("it serves", || instance.process().fleet("serving") == 1).await;
 
     for command in ["hosts", "diff", "reprovision --all --reason x", "reprovision --outdated --reason x"] {
-        refused(&instance, &format!("{command} --select network=default"), "/select: unknown field").await;
+        refused(&instance, &format!("{command} --select network=default"), "--select: unknown field").await;
         refused(&instance, &format!("{command} --select row.role=db"), "select").await;
     }
     assert!(!instance.log().contains("requested reprovision"), "{}", instance.log());

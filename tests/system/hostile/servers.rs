@@ -34,13 +34,16 @@ const ROWS: &[Row] = &[
     ("empty_frame", Refused("jwt", "cannot decode the transport layer of the Choria message: ")),
     ("not_json", Refused("jwt", "invalid reply: cannot decode the RPC payload: ")),
     ("deep_json", Refused("jwt", "invalid reply: cannot decode the RPC payload: ")),
-    // Errors in the outputs.
-    ("wrong_types/jwt", Refused("jwt", "invalid reply: `jwt`: invalid type")),
-    ("null_outputs/jwt", Refused("jwt", "invalid reply: `jwt`: invalid type null, expected a string")),
+    // Errors in the outputs. The first bad one is named, and the emulator sorts them by name.
+    ("wrong_types/jwt", Refused("jwt", "invalid reply: `ecdh_public`: invalid type")),
+    (
+        "null_outputs/jwt",
+        Refused("jwt", "invalid reply: `ecdh_public`: invalid type null, expected a string"),
+    ),
     ("data_not_object/jwt", Refused("jwt", "invalid reply: invalid type")),
-    ("wrong_types/gen25519", Refused("gen25519", "invalid reply: `public_key`: invalid type")),
+    ("wrong_types/gen25519", Refused("gen25519", "invalid reply: `directory`: invalid type")),
     ("missing_outputs/gen25519", Refused("key_proof", "")),
-    ("wrong_types/inventory", Refused("inventory", "invalid reply: `version`: invalid type")),
+    ("wrong_types/inventory", Refused("inventory", "invalid reply: `upgradable`: invalid type")),
     ("missing_version", Refused("inventory", "invalid reply: missing field `version`")),
     ("unknown_status", Refused("jwt", "unknown RPC status code 99")),
     ("hostile_text", Refused("jwt", "failed after 3 attempts: the server refused: no")),
@@ -67,7 +70,7 @@ const ROWS: &[Row] = &[
     ("abort_configure:1", Provisioned),
     ("abort_configure:9", Decided("configure", "failed after 5 attempts: the server refused:")),
     ("lose_reply:1/jwt", Provisioned),
-    ("missing_outputs/configure", Misreported("configure", "invalid reply: `message`: invalid type")),
+    ("missing_outputs/configure", Misreported("configure", "invalid reply: missing field `message`")),
     ("wrong_types/configure", Misreported("configure", "invalid reply: `message`: invalid type")),
     ("relapse:9", CameBack),
 ];
