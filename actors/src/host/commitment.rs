@@ -141,6 +141,11 @@ impl Commitment {
         self.revoke_if(|_| true);
     }
 
+    /// Whether the roster has ended or replaced the attempt that holds this commitment.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.lock().is_revoked
+    }
+
     /// Like [`Self::revoke`], but returns false and changes nothing if the attempt has to finish.
     ///
     /// `forget` uses this. Under one lock, it checks that the attempt has not sent `configure`, and keeps it from doing

@@ -1,6 +1,6 @@
-//! Tests with requests that reach the server long after they timed out.
+//! Tests with requests that reach the server long after they timed out, or after their attempt was replaced.
 
-use super::world::{Says, all, cause, world};
+use super::world::{Says, World, all, cause, world};
 use crate::model::{AttemptOutcome, Step};
 
 #[test]
@@ -55,4 +55,26 @@ fn late_requests_without_end_end_the_attempt() {
     let story = world.play();
     assert_eq!(cause(&story), "key_proof");
     assert!(!story.asked.iter().any(|asked| asked.ends_with("#configure")));
+}
+
+/// The server's requests from an attempt that the roster replaces during this step.
+fn requests_if_replaced_at(step: Step, world: World) -> Vec<String> {
+    let asked = World { replaced_at: Some(step), ..world }.play().asked;
+    asked.iter().filter_map(|asked| Some(asked.split_once('#')?.1.to_owned())).collect()
+}
+
+#[test]
+fn replaced_attempt_sends_only_its_restart() {
+    let silent_at = |step| world(all()).on(step, [Says::Nothing]);
+    let late_key = World { late_key_at: Some(Step::Configure), ..world(all()) };
+    let configured = ["jwt", "gen25519", "inventory", "configure"];
+
+    assert_eq!(requests_if_replaced_at(Step::Jwt, world(all())), ["jwt"]);
+    assert_eq!(requests_if_replaced_at(Step::Gen25519, silent_at(Step::Gen25519)), ["jwt", "gen25519"]);
+    assert_eq!(requests_if_replaced_at(Step::Configure, silent_at(Step::Configure)), configured);
+    assert_eq!(requests_if_replaced_at(Step::Configure, late_key), configured);
+    assert_eq!(
+        requests_if_replaced_at(Step::Configure, world(all())),
+        [&configured[..], &["restart"]].concat()
+    );
 }

@@ -77,6 +77,8 @@ pub(super) struct World {
     pub(super) pause_at: Option<Step>,
     pub(super) bar_at: Option<Step>,
     pub(super) conflict_at: Option<Step>,
+    /// The roster replaces the attempt during this step.
+    pub(super) replaced_at: Option<Step>,
     pub(super) late_key_at: Option<Step>,
     pub(super) late_keys_for_ever: bool,
     pub(super) token_ok: bool,
@@ -152,6 +154,7 @@ pub(super) fn world(features: Features) -> World {
         pause_at: None,
         bar_at: None,
         conflict_at: None,
+        replaced_at: None,
         late_key_at: None,
         late_keys_for_ever: false,
         token_ok: true,
@@ -244,7 +247,13 @@ impl Handler<AttemptReport> for Owner {
 
 impl Handler<ChildExited> for Owner {
     type Result = ();
-    fn handle(&mut self, _: ChildExited, _: &mut Self::Context) {}
+    fn handle(&mut self, _: ChildExited, _: &mut Self::Context) {
+        // An attempt that was replaced may end without a report.
+        if self.0.world().replaced_at.is_some() {
+            let end = AttemptEnd { outcome: AttemptOutcome::Interrupted, unfinished: false, reply: None };
+            self.0.end.lock().unwrap().get_or_insert(end);
+        }
+    }
 }
 
 impl Stage {
@@ -348,6 +357,9 @@ impl Stage {
         let Some(flag) = flag.as_ref().filter(|_| !begins) else { return };
         if world.conflict_at == Some(step) {
             flag.raise();
+        }
+        if world.replaced_at == Some(step) {
+            self.commitment.clone().revoke();
         }
         if world.late_key_at == Some(step) {
             flag.note_late("gen25519");
