@@ -199,7 +199,7 @@ async fn an_attempt_that_was_replaced_neither_configures_nor_reports() {
         let bench = SimulatedAttempt::start(FakeHost::default(), FakeHelper::configuring());
         bench.commitment.clone().revoke();
         bench.gone().await;
-        assert_eq!(bench.told(), [Told::Answered, Told::Exited(ExitCause::Stopped)]);
+        assert_eq!(bench.told(), [Told::Exited(ExitCause::Stopped)]);
         assert_eq!(bench.configured_and_restarted(), (0, 0));
     })
     .await;

@@ -332,15 +332,14 @@ impl Attempt {
         }
     }
 
-    /// Whether an attempt that is not committed has to end: it was told to stop or was replaced, the instance is
-    /// paused, or the claim is no longer valid.
+    /// Whether an attempt that is not committed has to end: it was told to stop, the instance is paused, or the claim
+    /// is no longer valid.
     ///
     /// For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
     fn must_stop(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
         let holds_claim = self.claim.as_ref().is_none_or(|claim| claim.holds());
         self.stop.is_cancelled()
-            || self.resume.commitment().is_revoked()
             || self.context.run_state.borrow().stops_attempt(is_in_renewal)
             || !holds_claim
     }
@@ -367,8 +366,10 @@ impl Attempt {
             if self.must_stop() {
                 return Err(AttemptOutcome::Interrupted.into());
             }
-        } else if matches!(step, Step::Gen25519 | Step::Configure) && self.resume.commitment().is_revoked() {
-            // The next attempt may have started over, and the server's token must be for its latest key.
+        }
+        // The next attempt may have started over, and the server's token must be for its latest key. Only a server
+        // that is configured already is still finished.
+        if self.resume.commitment().is_revoked() && !matches!(step, Step::After | Step::Restart) {
             return Err(AttemptStop::Replaced);
         }
         if self.is_key_replaced() {
