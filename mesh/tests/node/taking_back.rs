@@ -138,6 +138,21 @@ async fn invalid_file_is_never_live() {
     assert!(!log.contains("canary") && !log.contains("sparrow"), "{log}");
 }
 
+/// `--wait` gives a machine that lacks its templates 15 seconds, and then only warns.
+#[tokio::test]
+async fn wait_outlasts_a_validator_slow() {
+    let site = OneMachineMesh::new().await;
+    let assign = "assign web1 web --module site/modules/web/module.json --templates site/modules/web/templates --now --wait";
+    site.module("web", &[("a", "one")], json!({}));
+    site.0.ok(assign).await;
+    site.has_files("one packaged").await;
+
+    site.command("valid", "sleep 18; echo run >> ../../validations; exit 1");
+    site.module("web", &[("a", "two")], json!({}));
+    site.0.fails(assign, "validation with valid failed").await;
+    assert_eq!(fs::read_to_string(site.0.at("web1/validations")).unwrap(), "run\n");
+}
+
 #[tokio::test]
 async fn killed_background_process_is_reported() {
     const KILLED: &str = "the command left `sleep` running in the background, which the engine killed";

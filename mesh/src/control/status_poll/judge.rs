@@ -186,7 +186,8 @@ impl Expected<'_> {
             // Sending the entries again helps in both cases.
             (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => needs_entries(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => needs_entries(Behind, reason),
-            _ => needs_entries(Behind, "the machine is still applying a change"),
+            // The machine has all entries, and would start over if it got them again.
+            _ => transient(Behind, "the machine is still applying a change"),
         }
     }
 
