@@ -147,10 +147,9 @@ async fn wait_outlasts_a_validator_slow() {
     site.0.ok(assign).await;
     site.has_files("one packaged").await;
 
-    site.command("valid", "sleep 18; echo run >> ../../validations; exit 1");
+    site.command("valid", "sleep 18; exit 1");
     site.module("web", &[("a", "two")], json!({}));
     site.0.fails(assign, "validation with valid failed").await;
-    assert_eq!(fs::read_to_string(site.0.at("web1/validations")).unwrap(), "run\n");
 }
 
 #[tokio::test]

@@ -20,6 +20,8 @@ use super::PolledState::{Applied, Behind, Failed, Offline, Unchecked, Unknown, W
 use super::{Finding, MachineView, PolledState, Repair};
 use crate::control::state::{ModuleRevisions, PLAN, RevisionRole, has_no_plan};
 
+const APPLYING: &str = "the machine is still applying a change";
+
 /// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
 /// `DENIED`, which is higher than any real version.
 pub(super) type Versions = BTreeMap<(String, String), u64>;
@@ -187,7 +189,8 @@ impl Expected<'_> {
             (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => needs_entries(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => needs_entries(Behind, reason),
             // The machine has all entries, and would start over if it got them again.
-            _ => transient(Behind, "the machine is still applying a change"),
+            (_, None) => transient(Behind, APPLYING),
+            _ => needs_entries(Behind, APPLYING),
         }
     }
 

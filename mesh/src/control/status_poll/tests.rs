@@ -42,7 +42,7 @@ const SITUATIONS: [(&str, PolledState, bool); 25] = [
     ("deleted value", Behind, true),
     ("old secret", Behind, true),
     ("denied secret", Failed, true),
-    ("writing", Behind, true),
+    ("writing", Behind, false),
     ("no provider", Waiting, false),
     ("partial revision", Waiting, true),
     ("unknown cause", Behind, true),
