@@ -61,6 +61,8 @@ pub(super) enum EngineReply {
 #[derive(Debug)]
 pub(super) struct EngineRequest {
     pub(super) write: Write,
+    /// Told when the request has been sent to an engine.
+    pub(super) sent: oneshot::Sender<()>,
     pub(super) reply: oneshot::Sender<EngineReply>,
 }
 
@@ -94,13 +96,17 @@ impl EngineClient {
     }
 
     /// Sends a write request. A lost connection is only reopened for the next request, so the caller controls
-    /// the delay between attempts.
-    pub(super) async fn write(&self, write: Write) -> EngineReply {
+    /// the delay between attempts. `on_sent` is called if the request reaches an engine.
+    pub(super) async fn write(&self, write: Write, on_sent: impl FnOnce()) -> EngineReply {
         let sender = self.queue.lock().clone();
+        let (sent, is_sent) = oneshot::channel();
         let (reply, receiver) = oneshot::channel();
 
         let written = async {
-            sender?.send(EngineRequest { write, reply }).await.ok()?;
+            sender?.send(EngineRequest { write, sent, reply }).await.ok()?;
+            if is_sent.await.is_ok() {
+                on_sent();
+            }
             receiver.await.ok()
         };
 
@@ -301,11 +307,13 @@ impl EngineSession {
         let mut is_closed = false;
 
         loop {
-            if let Some(EngineRequest { write, reply }) = next.take() {
+            if let Some(EngineRequest { write, sent, reply }) = next.take() {
                 let deadline = Instant::now() + REPLY_TIMEOUT;
                 in_flight.push_back(InFlightWrite { id: self.next_id, caller: reply, deadline });
-                let sent = timeout(REPLY_TIMEOUT, self.send(Op::Write(write))).await;
-                sent.map_err(|_| SessionError::Silent)??;
+                let sending = timeout(REPLY_TIMEOUT, self.send(Op::Write(write)));
+                sending.await.map_err(|_| SessionError::Silent)??;
+                // The caller may have been cancelled.
+                let _ = sent.send(());
             }
 
             if is_closed && in_flight.is_empty() {

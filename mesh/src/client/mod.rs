@@ -137,8 +137,7 @@ struct ModuleSignals {
     input: Notify,
     /// Counts the changes of values and lists.
     changes: AtomicU64,
-    /// The number of changes that the last report takes into account. No number fits if a run hasn't ended since
-    /// it made that report.
+    /// The number of changes that the last report takes into account; `u64::MAX` if it is outdated.
     reconciled: AtomicU64,
     /// The revision of the assignment whose run waits for what the last report names, or 0.
     waiting: AtomicU64,
@@ -170,8 +169,13 @@ impl ModuleSignals {
     /// Says that the last report is from the middle of a run. It only holds until [`Self::end_wait`], because
     /// the rest of the run can take long and have any result.
     fn begin_wait(&self, revision: u64) {
-        self.reconciled.store(u64::MAX, Ordering::SeqCst);
+        self.outdate_report();
         self.waiting.store(revision, Ordering::SeqCst);
+    }
+
+    /// Makes the module count as not reconciled until its run ends.
+    fn outdate_report(&self) {
+        self.reconciled.store(u64::MAX, Ordering::SeqCst);
     }
 
     fn end_wait(&self) {

@@ -97,8 +97,8 @@ async fn requests_are_answered_in_order_on_one_connection() {
         engine.reply(second.id, Body::Failed(failure)).await;
         first
     });
-    assert!(matches!(client.write(write("forge")).await, EngineReply::Written(_)));
-    let EngineReply::Failed(failure) = client.write(write("blog")).await else { panic!("it failed") };
+    assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Written(_)));
+    let EngineReply::Failed(failure) = client.write(write("blog"), || ()).await else { panic!("it failed") };
     assert_eq!(failure.code, RequestCode::Behind);
     assert_eq!(engine.await.unwrap(), ("forge".to_owned(), b"a\0b".to_vec()));
 }
@@ -119,7 +119,7 @@ async fn many_modules_share_the_connection_and_none_waits_for_another_to_ask() {
     });
     let asks = (0..20).map(|at| {
         let client = Arc::clone(&client);
-        async move { client.write(write(&at.to_string())).await }
+        async move { client.write(write(&at.to_string()), || ()).await }
     });
     let answers = futures::future::join_all(asks).await;
     assert!(answers.iter().all(|answer| matches!(answer, EngineReply::Written(_))));
@@ -130,14 +130,14 @@ async fn many_modules_share_the_connection_and_none_waits_for_another_to_ask() {
 async fn an_engine_that_is_not_there_is_away_until_it_is() {
     let dir = TempDir::new().unwrap();
     let (client, socket) = start(&dir).await;
-    assert!(matches!(client.write(write("forge")).await, EngineReply::Unavailable));
+    assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Unavailable));
     let engine = start_engine(&socket, |mut engine| async move {
         engine.serve().await;
     });
-    assert!(matches!(client.write(write("forge")).await, EngineReply::Written(_)));
+    assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Written(_)));
     engine.await.unwrap();
     // The connection and the listener are closed together with the engine.
-    assert!(matches!(client.write(write("forge")).await, EngineReply::Unavailable));
+    assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Unavailable));
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn an_engine_that_goes_away_leaves_nobody_without_an_answer() {
             engine.request().await;
         }
     });
-    let asks = (0..3).map(|_| client.write(write("forge")));
+    let asks = (0..3).map(|_| client.write(write("forge"), || ()));
     let answers = futures::future::join_all(asks).await;
     assert!(answers.iter().all(|answer| matches!(answer, EngineReply::Unavailable)));
     engine.await.unwrap();
@@ -173,7 +173,7 @@ async fn an_engine_of_another_machine_or_that_talks_nonsense_is_not_used() {
             // No request follows.
             engine.lines.next_line().await.ok().flatten()
         });
-        assert!(matches!(client.write(write("forge")).await, EngineReply::Unavailable), "{nonsense}");
+        assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Unavailable), "{nonsense}");
         assert_eq!(engine.await.unwrap(), None, "{nonsense}");
     }
 }
@@ -187,7 +187,7 @@ async fn an_answer_to_what_was_not_asked_ends_the_connection() {
         engine.reply(request.id + 7, Body::Written(Written::default())).await;
         assert!(engine.lines.next_line().await.ok().flatten().is_none());
     });
-    assert!(matches!(client.write(write("forge")).await, EngineReply::Unavailable));
+    assert!(matches!(client.write(write("forge"), || ()).await, EngineReply::Unavailable));
     engine.await.unwrap();
 }
 
@@ -198,6 +198,23 @@ async fn a_request_that_is_longer_than_the_sockets_buffers_goes_through() {
     let engine = start_engine(&socket, |mut engine| async move { engine.serve().await.1.len() });
     let mut long = write("forge");
     long.files[0].content = vec![7; 4 * 1024 * 1024];
-    assert!(matches!(client.write(long).await, EngineReply::Written(_)));
+    assert!(matches!(client.write(long, || ()).await, EngineReply::Written(_)));
     assert_eq!(engine.await.unwrap(), 4 * 1024 * 1024);
+}
+
+#[tokio::test]
+async fn caller_learns_that_its_request_is_sent_before_the_reply() {
+    let dir = TempDir::new().unwrap();
+    let (client, socket) = start(&dir).await;
+    let unsent = client.write(write("forge"), || panic!("no engine is running")).await;
+    assert!(matches!(unsent, EngineReply::Unavailable));
+
+    let (sent, is_sent) = oneshot::channel();
+    start_engine(&socket, |mut engine| async move {
+        is_sent.await.unwrap();
+        engine.serve().await
+    });
+    let reply =
+        timeout(Duration::from_mins(1), client.write(write("forge"), || sent.send(()).unwrap())).await;
+    assert!(matches!(reply, Ok(EngineReply::Written(_))));
 }

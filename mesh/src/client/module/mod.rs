@@ -440,7 +440,15 @@ impl Module {
         let request =
             Write { module: self.name.clone(), plan: assigned.digest, revision: assigned.revision, files };
         let began = Instant::now();
-        let answer = self.node.engine.write(request).await;
+        // A module that waited for its engine does so no longer.
+        let has_waited =
+            self.last_report.as_ref().is_some_and(|last| matches!(last.outcome, Outcome::Waiting { .. }));
+        let on_sent = || {
+            if has_waited {
+                self.signals.outdate_report();
+            }
+        };
+        let answer = self.node.engine.write(request, on_sent).await;
 
         self.node.metrics.written(&answer, began.elapsed().as_secs_f64());
         self.node.statuses.written(&self.name, &answer, self.node.timers.now().wall);

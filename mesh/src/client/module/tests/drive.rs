@@ -18,7 +18,7 @@ use quartermaster_mesh_render::archive::Templates;
 use quartermaster_mesh_render::check::{self, NeededValue};
 use quartermaster_mesh_render::render::Values;
 use quartermaster_mesh_render::template::Value;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -44,7 +44,8 @@ pub(super) struct ModuleDriver {
     phase: Duration,
     queue: mpsc::Receiver<EngineRequest>,
     /// The last request, until it is answered.
-    asked: Option<EngineRequest>,
+    /// The channel for the reply to the last request.
+    asked: Option<oneshot::Sender<EngineReply>>,
     /// All requests to the engine.
     pub writes: Vec<Write>,
     /// The reports, except those that were replaced immediately.
@@ -112,9 +113,10 @@ impl ModuleDriver {
         for _ in 0..200 {
             tokio::task::yield_now().await;
         }
-        while let Ok(asked) = self.queue.try_recv() {
-            self.writes.push(asked.write.clone());
-            self.asked = Some(asked);
+        while let Ok(EngineRequest { write, sent, reply }) = self.queue.try_recv() {
+            self.writes.push(write);
+            self.asked = Some(reply);
+            let _ = sent.send(());
         }
         let report = self.node.records().wanted.get("forge").and_then(|records| records.report.clone());
         if let Some(report) = report
@@ -325,7 +327,7 @@ impl ModuleDriver {
 
     async fn answer(&mut self, answer: EngineReply) {
         // A module that was assigned again no longer waits.
-        let _ = self.asked.take().expect("a request is open").reply.send(answer);
+        let _ = self.asked.take().expect("a request is open").send(answer);
         self.work().await;
     }
 

@@ -1,8 +1,9 @@
-//! What a module tells rollouts and `--wait` during and after a wait in the middle of a run.
+//! What a module tells rollouts and `--wait` during and after a wait.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quartermaster_mesh_proto::engine_socket::RequestCode;
 use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::revision::{MANIFEST, Manifest, SecretBatchId};
 use quartermaster_mesh_proto::rollout::{HealthRequest, ModuleHealth, ShortDigest};
@@ -36,7 +37,7 @@ async fn applied() -> ModuleDriver {
 /// The engine takes its time, as it does for `validate` commands.
 async fn engine_works_and_ends(drive: &mut ModuleDriver) {
     drive.pass(Duration::from_secs(20)).await;
-    assert_eq!((drive.writes.len(), health(drive).as_str()), (2, AT_WORK));
+    assert_eq!(health(drive), AT_WORK);
     drive.engine_does(Action::Written).await;
     assert_eq!(health(drive), "applied");
 }
@@ -69,4 +70,25 @@ async fn wait_for_a_revision_ends_when_it_is_whole() {
 
     drive.no_config(MANIFEST).await;
     engine_works_and_ends(&mut drive).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_the_engine_ends_when_it_has_the_files() {
+    let mut drive = applied().await;
+    drive.assign(2, FILE).await;
+    drive.engine_is_away().await;
+    assert_eq!(health(&drive), "it waits for engine");
+    engine_works_and_ends(&mut drive).await;
+
+    drive.assign(3, FILE).await;
+    drive.engine_fails(RequestCode::Behind).await;
+    assert!(health(&drive).starts_with("its engine has a different version"));
+    engine_works_and_ends(&mut drive).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_holds_during_the_periodic_write() {
+    let mut drive = applied().await;
+    drive.pass(Duration::from_secs(70)).await;
+    assert_eq!((drive.writes.len(), health(&drive).as_str()), (2, "applied"));
 }
