@@ -99,12 +99,12 @@ impl EngineClient {
     /// the delay between attempts. `on_sent` is called if the request reaches an engine.
     pub(super) async fn write(&self, write: Write, on_sent: impl FnOnce()) -> EngineReply {
         let sender = self.queue.lock().clone();
-        let (sent, is_sent) = oneshot::channel();
+        let (sent, when_sent) = oneshot::channel();
         let (reply, receiver) = oneshot::channel();
 
         let written = async {
             sender?.send(EngineRequest { write, sent, reply }).await.ok()?;
-            if is_sent.await.is_ok() {
+            if when_sent.await.is_ok() {
                 on_sent();
             }
             receiver.await.ok()

@@ -440,7 +440,7 @@ impl Module {
         let request =
             Write { module: self.name.clone(), plan: assigned.digest, revision: assigned.revision, files };
         let began = Instant::now();
-        // A module that waited for its engine does so no longer.
+        // Once the engine has the files, a reported wait is over. An earlier result holds until the next one.
         let has_waited =
             self.last_report.as_ref().is_some_and(|last| matches!(last.outcome, Outcome::Waiting { .. }));
         let on_sent = || {

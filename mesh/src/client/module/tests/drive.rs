@@ -43,8 +43,7 @@ pub(super) struct ModuleDriver {
     module: Option<JoinHandle<()>>,
     phase: Duration,
     queue: mpsc::Receiver<EngineRequest>,
-    /// The last request, until it is answered.
-    /// The channel for the reply to the last request.
+    /// Takes the reply to the last request, until that is answered.
     asked: Option<oneshot::Sender<EngineReply>>,
     /// All requests to the engine.
     pub writes: Vec<Write>,

@@ -34,10 +34,10 @@ async fn applied() -> ModuleDriver {
     drive
 }
 
-/// The engine takes its time, as it does for `validate` commands.
-async fn engine_works_and_ends(drive: &mut ModuleDriver) {
+/// The engine takes its time, as it does for `validate` commands. `writes` counts all requests so far.
+async fn engine_works_and_ends(drive: &mut ModuleDriver, writes: usize) {
     drive.pass(Duration::from_secs(20)).await;
-    assert_eq!(health(drive), AT_WORK);
+    assert_eq!((drive.writes.len(), health(drive).as_str()), (writes, AT_WORK));
     drive.engine_does(Action::Written).await;
     assert_eq!(health(drive), "applied");
 }
@@ -50,7 +50,7 @@ async fn wait_for_templates_ends_when_they_arrive() {
     assert_eq!(health(&drive), "it waits for templates nats-object:t/a");
 
     drive.archive(&[("a", "a = ${config:a}")]).await;
-    engine_works_and_ends(&mut drive).await;
+    engine_works_and_ends(&mut drive, 2).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +69,7 @@ async fn wait_for_a_revision_ends_when_it_is_whole() {
     assert_eq!(health(&drive), "it waits for the rest of a revision");
 
     drive.no_config(MANIFEST).await;
-    engine_works_and_ends(&mut drive).await;
+    engine_works_and_ends(&mut drive, 2).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,12 +78,12 @@ async fn wait_for_the_engine_ends_when_it_has_the_files() {
     drive.assign(2, FILE).await;
     drive.engine_is_away().await;
     assert_eq!(health(&drive), "it waits for engine");
-    engine_works_and_ends(&mut drive).await;
+    engine_works_and_ends(&mut drive, 3).await;
 
     drive.assign(3, FILE).await;
     drive.engine_fails(RequestCode::Behind).await;
     assert!(health(&drive).starts_with("its engine has a different version"));
-    engine_works_and_ends(&mut drive).await;
+    engine_works_and_ends(&mut drive, 5).await;
 }
 
 #[tokio::test(start_paused = true)]
